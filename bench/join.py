@@ -1,4 +1,4 @@
-"""`python -m bench.join`: a node joins a large cluster under steady writes. It must need only one snapshot.
+"""`python -m bench.join`: a node joins a large cluster under steady writes. It must need only one state image.
 
 The state is written directly: empty files in one directory. One node serves it, while a client overwrites extended attributes
 at a fixed rate. The run ends when the second node is a voter and has applied what was committed. Exit code 1: a miss.
@@ -51,7 +51,7 @@ VALUE_BYTES: Final = 8 << 10
 WRITERS: Final = 64
 #: The achieved rate may be this much of the wanted one.
 RATE_MIN: Final = 0.95
-_MADE: Final = "was made for a follower"  # raft/snapshot/snapshots.py
+_MADE: Final = "was made for a follower"  # raft/image/transfer.py
 
 
 def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
@@ -79,7 +79,7 @@ def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
     small.mark_applied(1)
     inode, ino, cookie = codec.encode_inode(first), first.ino, made.first
     return heapq.merge(
-        small.snapshot_scan(),
+        small.full_scan(),
         ((keys.dentry(root, _name(n)), codec.encode_dentry(ino + n, kind, cookie + n)) for n in copies),
         ((keys.inode(ino + n), inode) for n in copies),
         ((keys.listing(root, cookie + n), codec.encode_listing(ino + n, kind, _name(n))) for n in copies),
@@ -167,12 +167,12 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
             raise BenchError(f"a write failed: {writer.exception()}")
         writer.cancel()
     await client.close()
-    snapshots, rate = (home / f"{first.name}.log").read_text().count(_MADE), load.logged / seconds / 1e6
-    is_met = has_joined and snapshots == 1 and rate >= RATE_MIN * options.rate
+    images, rate = (home / f"{first.name}.log").read_text().count(_MADE), load.logged / seconds / 1e6
+    is_met = has_joined and images == 1 and rate >= RATE_MIN * options.rate
     return {
         "files": files,
         "log_mb_per_s": rate,
-        "snapshots": snapshots,
+        "images": images,
         "seconds": seconds,
         "joined": has_joined,
         "met": is_met,

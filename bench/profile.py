@@ -31,7 +31,7 @@ STAGES = {
     "metaserver/port/client_port.py": "session stream",
     "metaserver/": "server",
     "raft/log/wal.py": "log",
-    "raft/log/journal.py": "log",
+    "raft/log/raft_log.py": "log",
     "raft/log/disk.py": "log: durable write",
     "raft/peer/": "peers",
     "raft/": "consensus",

@@ -30,9 +30,9 @@ def patch(owner: Any, **parts: Any) -> None:
 
 def never_syncs() -> None:
     """The log says that everything is durable, and keeps it in memory: what a power loss does to a node that forgot fsync."""
-    from keelfs.raft.log.journal import Journal
+    from keelfs.raft.log.raft_log import RaftLog
 
-    patch(Journal, durable_index=property(lambda journal: journal.last_index), dirty=property(lambda journal: False))
+    patch(RaftLog, durable_index=property(lambda log: log.last_index), dirty=property(lambda log: False))
 
 
 def writes_to_memory() -> None:
@@ -63,7 +63,7 @@ def commits_alone() -> None:
     from keelfs.raft.consensus.node import RaftNode
 
     def advance(node: Any) -> None:
-        node.commit_index = max(node.commit_index, node.journal.durable_index)
+        node.commit_index = max(node.commit_index, node.raft_log.durable_index)
 
     patch(RaftNode, _advance_commit=advance, _check_quorum=lambda node, now: None)
 

@@ -256,9 +256,9 @@ class AdminClient:
         copies, with sizes and volumes."""
         return self._pieces("SlicesInUse", admin_pb2.SlicesInUseRequest(copies=copies))
 
-    def save_snapshot(self) -> Iterator[admin_pb2.SnapshotPiece]:
+    def save_image(self) -> Iterator[admin_pb2.ImagePiece]:
         """The state, piece by piece."""
-        return self._pieces("SaveSnapshot", admin_pb2.SaveSnapshotRequest())
+        return self._pieces("SaveImage", admin_pb2.SaveImageRequest())
 
     def repair(self, request: raft_pb2.Repair) -> int:
         """Change keys of a damaged state; returns how many. ESTALE: the state has changed since, and nothing was done."""

@@ -2326,7 +2326,7 @@ class RepairReply(_message.Message):
 Global___RepairReply: _TypeAlias = RepairReply  # noqa: Y015
 
 @_typing.final
-class SaveSnapshotRequest(_message.Message):
+class SaveImageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -2338,10 +2338,10 @@ class SaveSnapshotRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SaveSnapshotRequest: _TypeAlias = SaveSnapshotRequest  # noqa: Y015
+Global___SaveImageRequest: _TypeAlias = SaveImageRequest  # noqa: Y015
 
 @_typing.final
-class SnapshotPiece(_message.Message):
+class ImagePiece(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -2363,4 +2363,4 @@ class SnapshotPiece(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotPiece: _TypeAlias = SnapshotPiece  # noqa: Y015
+Global___ImagePiece: _TypeAlias = ImagePiece  # noqa: Y015

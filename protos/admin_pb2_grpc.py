@@ -210,10 +210,10 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.DigestRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.DigestReply.FromString,
                 _registered_method=True)
-        self.SaveSnapshot = channel.unary_stream(
-                '/keelfs.admin.v1.Admin/SaveSnapshot',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SaveSnapshotRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotPiece.FromString,
+        self.SaveImage = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/SaveImage',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SaveImageRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ImagePiece.FromString,
                 _registered_method=True)
         self.Repair = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Repair',
@@ -451,7 +451,7 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SaveSnapshot(self, request, context):
+    def SaveImage(self, request, context):
         """a backup, from any node
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -643,10 +643,10 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.DigestRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.DigestReply.SerializeToString,
             ),
-            'SaveSnapshot': grpc.unary_stream_rpc_method_handler(
-                    servicer.SaveSnapshot,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SaveSnapshotRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotPiece.SerializeToString,
+            'SaveImage': grpc.unary_stream_rpc_method_handler(
+                    servicer.SaveImage,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SaveImageRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ImagePiece.SerializeToString,
             ),
             'Repair': grpc.unary_unary_rpc_method_handler(
                     servicer.Repair,
@@ -1610,7 +1610,7 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
-    def SaveSnapshot(request,
+    def SaveImage(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1623,9 +1623,9 @@ class Admin:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/keelfs.admin.v1.Admin/SaveSnapshot',
-            keelfs_dot_protos_dot_admin__pb2.SaveSnapshotRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.SnapshotPiece.FromString,
+            '/keelfs.admin.v1.Admin/SaveImage',
+            keelfs_dot_protos_dot_admin__pb2.SaveImageRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ImagePiece.FromString,
             options,
             channel_credentials,
             insecure,

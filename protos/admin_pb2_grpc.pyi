@@ -85,7 +85,7 @@ class AdminStub:
     MarkDigest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]
     """logs a marker: every node digests its state at that index"""
     Digest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DigestRequest, _admin_pb2.DigestReply]
-    SaveSnapshot: _grpc.UnaryStreamMultiCallable[_admin_pb2.SaveSnapshotRequest, _admin_pb2.SnapshotPiece]
+    SaveImage: _grpc.UnaryStreamMultiCallable[_admin_pb2.SaveImageRequest, _admin_pb2.ImagePiece]
     """a backup, from any node"""
     Repair: _grpc.UnaryUnaryMultiCallable[_raft_pb2.Repair, _admin_pb2.RepairReply]
     """what `keelfs fsck --repair` found; ESTALE: the state has moved on"""
@@ -146,7 +146,7 @@ class AdminAsyncStub(AdminStub):
     MarkDigest: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]  # type: ignore[assignment]
     """logs a marker: every node digests its state at that index"""
     Digest: _aio.UnaryUnaryMultiCallable[_admin_pb2.DigestRequest, _admin_pb2.DigestReply]  # type: ignore[assignment]
-    SaveSnapshot: _aio.UnaryStreamMultiCallable[_admin_pb2.SaveSnapshotRequest, _admin_pb2.SnapshotPiece]  # type: ignore[assignment]
+    SaveImage: _aio.UnaryStreamMultiCallable[_admin_pb2.SaveImageRequest, _admin_pb2.ImagePiece]  # type: ignore[assignment]
     """a backup, from any node"""
     Repair: _aio.UnaryUnaryMultiCallable[_raft_pb2.Repair, _admin_pb2.RepairReply]  # type: ignore[assignment]
     """what `keelfs fsck --repair` found; ESTALE: the state has moved on"""
@@ -416,11 +416,11 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_pb2.DigestReply, _abc.Awaitable[_admin_pb2.DigestReply]]: ...
 
     @_abc_1.abstractmethod
-    def SaveSnapshot(
+    def SaveImage(
         self,
-        request: _admin_pb2.SaveSnapshotRequest,
+        request: _admin_pb2.SaveImageRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_admin_pb2.SnapshotPiece], _abc.AsyncIterator[_admin_pb2.SnapshotPiece]]:
+    ) -> _typing.Union[_abc.Iterator[_admin_pb2.ImagePiece], _abc.AsyncIterator[_admin_pb2.ImagePiece]]:
         """a backup, from any node"""
 
     @_abc_1.abstractmethod

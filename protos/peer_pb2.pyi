@@ -135,9 +135,9 @@ class Frame(_message.Message):
     TIMEOUT_NOW_FIELD_NUMBER: _builtins.int
     READ_INDEX_FIELD_NUMBER: _builtins.int
     READ_INDEX_REPLY_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_OFFER_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_PULL_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_PIECE_FIELD_NUMBER: _builtins.int
+    IMAGE_OFFER_FIELD_NUMBER: _builtins.int
+    IMAGE_PULL_FIELD_NUMBER: _builtins.int
+    IMAGE_PIECE_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
     PING_FIELD_NUMBER: _builtins.int
     PONG_FIELD_NUMBER: _builtins.int
@@ -163,11 +163,11 @@ class Frame(_message.Message):
     @_builtins.property
     def read_index_reply(self) -> Global___ReadIndexReply: ...
     @_builtins.property
-    def snapshot_offer(self) -> Global___SnapshotOffer: ...
+    def image_offer(self) -> Global___ImageOffer: ...
     @_builtins.property
-    def snapshot_pull(self) -> Global___SnapshotPull: ...
+    def image_pull(self) -> Global___ImagePull: ...
     @_builtins.property
-    def snapshot_piece(self) -> Global___SnapshotPiece: ...
+    def image_piece(self) -> Global___ImagePiece: ...
     @_builtins.property
     def diverged(self) -> Global___Diverged: ...
     @_builtins.property
@@ -191,20 +191,20 @@ class Frame(_message.Message):
         timeout_now: Global___TimeoutNow | None = ...,
         read_index: Global___ReadIndex | None = ...,
         read_index_reply: Global___ReadIndexReply | None = ...,
-        snapshot_offer: Global___SnapshotOffer | None = ...,
-        snapshot_pull: Global___SnapshotPull | None = ...,
-        snapshot_piece: Global___SnapshotPiece | None = ...,
+        image_offer: Global___ImageOffer | None = ...,
+        image_pull: Global___ImagePull | None = ...,
+        image_piece: Global___ImagePiece | None = ...,
         diverged: Global___Diverged | None = ...,
         ping: Global___Ping | None = ...,
         pong: Global___Ping | None = ...,
         welcome: Global___Welcome | None = ...,
         state_report: Global___StateReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "snapshot_offer", b"snapshot_offer", "snapshot_piece", b"snapshot_piece", "snapshot_pull", b"snapshot_pull", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "snapshot_offer", b"snapshot_offer", "snapshot_piece", b"snapshot_piece", "snapshot_pull", b"snapshot_pull", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "read_index", "read_index_reply", "snapshot_offer", "snapshot_pull", "snapshot_piece", "diverged", "ping", "pong", "welcome", "state_report"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "read_index", "read_index_reply", "image_offer", "image_pull", "image_piece", "diverged", "ping", "pong", "welcome", "state_report"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -371,7 +371,7 @@ class ReadIndexReply(_message.Message):
 Global___ReadIndexReply: _TypeAlias = ReadIndexReply  # noqa: Y015
 
 @_typing.final
-class SnapshotOffer(_message.Message):
+class ImageOffer(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -396,10 +396,10 @@ class SnapshotOffer(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotOffer: _TypeAlias = SnapshotOffer  # noqa: Y015
+Global___ImageOffer: _TypeAlias = ImageOffer  # noqa: Y015
 
 @_typing.final
-class SnapshotPull(_message.Message):
+class ImagePull(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -421,10 +421,10 @@ class SnapshotPull(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotPull: _TypeAlias = SnapshotPull  # noqa: Y015
+Global___ImagePull: _TypeAlias = ImagePull  # noqa: Y015
 
 @_typing.final
-class SnapshotPiece(_message.Message):
+class ImagePiece(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -449,7 +449,7 @@ class SnapshotPiece(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotPiece: _TypeAlias = SnapshotPiece  # noqa: Y015
+Global___ImagePiece: _TypeAlias = ImagePiece  # noqa: Y015
 
 @_typing.final
 class Diverged(_message.Message):
@@ -494,7 +494,7 @@ Global___StateReport: _TypeAlias = StateReport  # noqa: Y015
 
 @_typing.final
 class Membership(_message.Message):
-    """The cluster's members, as an entry of the log and a snapshot hold them."""
+    """The cluster's members, as an entry of the log and a state image hold them."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -27,7 +27,7 @@ UNFINISHED: Final = object()
 
 
 class Capture(Protocol):
-    """The state at one index, readable while newer entries are applied. Snapshots are written from it."""
+    """The state at one index, readable while newer entries are applied. State images are written from it."""
 
     @property
     def index(self) -> int: ...
@@ -76,7 +76,7 @@ class StateMachine(Protocol):
         """Too many applied changes wait in memory: callers that can wait should do so."""
 
     async def capture(self) -> Capture:
-        """Capture the state for a snapshot, at an index that is applied now or later. Raises OSError, StoreError."""
+        """Capture the state for a state image, at an index that is applied now or later. Raises OSError, StoreError."""
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:
         """Replace the state by that of `Capture.chunks`, taken at `index`. A crash at any moment leaves the old state or the
@@ -177,8 +177,8 @@ class ClusterControl(Protocol):
     def progress(self) -> Mapping[str, PeerProgress]:
         """The other members as this node sees them, by name."""
 
-    async def save_snapshot(self) -> Path:
-        """Write the current state to a file (snapshot_file.py); the caller removes it."""
+    async def save_image(self) -> Path:
+        """Write the current state to a file (image/file.py); the caller removes it."""
 
 
 @dataclass(frozen=True, slots=True)

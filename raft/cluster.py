@@ -3,7 +3,7 @@
     submit -> node: log, followers, one sync -> answers of the followers -> commit -> apply -> done
 
 Implements api.Replicator and api.ClusterControl. Everything runs on the event loop that called `start`, except syncs of a slow
-disk (syncer.py) and work on snapshot files. Rules:
+disk (syncer.py) and work on state image files. Rules:
 - Inputs for the node wait while a sync runs in its thread. After each input, one flush follows for all inputs of this turn of
   the loop. Messages are flushed as soon as their socket is drained, which saves a turn.
 - The node must not be called while it reports events. So events are queued, and handled in their order after each step.
@@ -13,7 +13,7 @@ disk (syncer.py) and work on snapshot files. Rules:
 - `on_leading(True)` is called when this node has applied the first entry of its own term: the state then holds everything
   acknowledged before. `on_leading(False)` is called after all calls of that leadership have been answered.
 
-Not here: decisions about the log (node.py), snapshot files (snapshots.py), access control for peers (peer_transport.py).
+Not here: decisions about the log (node.py), state image files (transfer.py), access control for peers (peer_transport.py).
 """
 
 from __future__ import annotations
@@ -39,22 +39,22 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus, StateMachine
 from keelfs.raft.consensus.membership import Member, Membership
-from keelfs.raft.consensus.messages import Message, SnapshotMeta
+from keelfs.raft.consensus.messages import ImageMeta, Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, StateWrong, Stopped
+from keelfs.raft.image.transfer import ImageTransfer
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.log.identity import Identity, load_identity
-from keelfs.raft.log.journal import Journal, JournalOptions
+from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import DATA, MARKER, NOOP, PAYLOAD_MAX, Entry
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
 from keelfs.raft.offline import quarantine
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
-from keelfs.raft.snapshot.snapshots import Snapshots
 from keelfs.tls.contexts import TlsFiles
 
 log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class ClusterOptions:
     tls: TlsFiles | None  # None: plaintext; the caller allows it only on loopback or on explicit request
     timing: Timing = field(default_factory=Timing)
     flow: Flow = field(default_factory=Flow)
-    journal: JournalOptions = field(default_factory=JournalOptions)
+    raft_log: RaftLogOptions = field(default_factory=RaftLogOptions)
     queue_entries_max: int = 65536
     queue_bytes_max: int = 64 << 20
     batch_bytes_max: int = 4 << 20
@@ -131,7 +131,7 @@ class ClusterReplicator:
         self._applied: deque[tuple[int, bytes]] = deque()  # entries with their digests, for the node
         self._membership: Membership
         self._node: RaftNode
-        self._journal: Journal
+        self._raft_log: RaftLog
         self._transport: PeerTransport
         self._book: PeerBook
         self._syncer: Syncer
@@ -181,8 +181,8 @@ class ClusterReplicator:
                 async with asyncio.timeout(self._options.stop_s):
                     await self._drained.wait()
         self._fail_all(reason)
-        if hasattr(self, "_snapshots"):
-            await self._snapshots.close()
+        if hasattr(self, "_images"):
+            await self._images.close()
         await self._close()
 
     def _open_files(self) -> None:
@@ -194,22 +194,22 @@ class ClusterReplicator:
         if identity is None:
             raise LogCorrupt(_no_identity(disk, self._directory))
         self.identity = identity
-        self._journal = Journal.open(
-            self._directory, options.journal, disk=disk, identity=identity, state_index=self._state.index_applied
+        self._raft_log = RaftLog.open(
+            self._directory, options.raft_log, disk=disk, identity=identity, state_index=self._state.index_applied
         )
         self._book = PeerBook.open(disk, self._directory)
 
     def _make_node(self) -> None:
-        options, journal = self._options, self._journal
-        self._membership = journal.membership
-        self._snapshots = Snapshots(self._disk, self._directory, self._state, self.identity, options.name, self)
+        options, raft_log = self._options, self._raft_log
+        self._membership = raft_log.membership
+        self._images = ImageTransfer(self._disk, self._directory, self._state, self.identity, options.name, self)
         self._transport = transport = PeerTransport(
             identity=self.identity,
             name=options.name,
             listen=options.peer_listen,
             tls=options.tls,
             membership=lambda: self._node.acquaintances,
-            hello=lambda: _durable(journal),
+            hello=lambda: _durable(raft_log),
             book=self._book,
             on_message=self._on_message,
             on_drained=self._flush_if_due,
@@ -222,12 +222,12 @@ class ClusterReplicator:
         )
         self._node = RaftNode(
             options.name,
-            journal,
+            raft_log,
             transport.send,
             time.monotonic,
             self._rng,
             self,
-            self._snapshots,
+            self._images,
             applied_index=self._state.index_applied,
             timing=options.timing,
             flow=options.flow,
@@ -241,8 +241,8 @@ class ClusterReplicator:
         if hasattr(self, "_transport"):
             await self._transport.close()
         await asyncio.to_thread(self._syncer.close)
-        if hasattr(self, "_journal"):
-            self._journal.close()
+        if hasattr(self, "_raft_log"):
+            self._raft_log.close()
 
     # -- what callers use ----------------------------------------------------------------------------------------------------
 
@@ -273,7 +273,7 @@ class ClusterReplicator:
         self._contained(self._begin_flush)
         if self._node.needs_sync:
             idle = len(self._open) <= 1 and time.monotonic() - self._read_at > _READERS_S  # a follower, or a lone writer
-            self._syncer.run(self._sync, self._journal.unsynced_bytes, self._synced, idle=idle)
+            self._syncer.run(self._sync, self._raft_log.unsynced_bytes, self._synced, idle=idle)
         else:
             self._synced(None)
 
@@ -305,7 +305,7 @@ class ClusterReplicator:
         return self._syncer.counters
 
     def status(self) -> ReplicatorStatus:
-        node, journal = self._node, self._journal
+        node, raft_log = self._node, self._raft_log
         role, leader, term = self._role
         if self._stopped is not None:
             role = "stopped"
@@ -315,17 +315,17 @@ class ClusterReplicator:
             role=role,
             term=term,
             leader=leader,
-            index_last=journal.last_index,
+            index_last=raft_log.last_index,
             index_committed=node.commit_index,
             index_applied=self._state.index_applied,
-            log_first=journal.first_index,
-            log_bytes=journal.size_bytes,
+            log_first=raft_log.first_index,
+            log_bytes=raft_log.size_bytes,
         )
 
     @property
     def space_low(self) -> bool:
         """See LocalReplicator.space_low."""
-        return self._journal.space_low
+        return self._raft_log.space_low
 
     @property
     def membership(self) -> Membership:
@@ -373,10 +373,10 @@ class ClusterReplicator:
             if name != self._options.name
         }
 
-    async def save_snapshot(self) -> Path:
+    async def save_image(self) -> Path:
         if self._stopped is not None:
             raise Stopped(self._stopped)
-        return await self._snapshots.save()
+        return await self._images.save()
 
     async def _ask(self, question: Callable[[_Call], None]) -> Any:
         """Ask the node something that it answers with an event. Raises ReplicationError."""
@@ -522,8 +522,8 @@ class ClusterReplicator:
         self._book_at = now + _BOOK_INTERVAL_S
         for name, peer in node.peers.items():
             index = min(peer.match, node.commit_index)
-            if index > self._journal.base_index:
-                self._book.note_committed(name, self._journal.term_at(index), index)
+            if index > self._raft_log.base_index:
+                self._book.note_committed(name, self._raft_log.term_at(index), index)
 
     # -- the node's events (NodeEvents) --------------------------------------------------------------------------------------
 
@@ -652,9 +652,9 @@ class ClusterReplicator:
         if not self.failed.done():
             self.failed.set_result(error)
 
-    # -- SnapshotOwner -------------------------------------------------------------------------------------------------------
+    # -- ImageOwner -------------------------------------------------------------------------------------------------------
 
-    async def _on_journal(self, step: Callable[[], T]) -> T:
+    async def _on_raft_log(self, step: Callable[[], T]) -> T:
         """Run a step when no sync is running; returns its result or raises its exception."""
         future: asyncio.Future[T] = self._loop.create_future()
 
@@ -674,22 +674,22 @@ class ClusterReplicator:
         return await future
 
     async def place(self, index: int) -> tuple[int, Membership]:
-        journal = self._journal
-        return await self._on_journal(lambda: (journal.term_at(index), journal.membership_at(index)))
+        raft_log = self._raft_log
+        return await self._on_raft_log(lambda: (raft_log.term_at(index), raft_log.membership_at(index)))
 
-    async def prepare(self, snapshot: SnapshotMeta, membership: Membership) -> None:
-        await self._on_journal(lambda: self._journal.prepare_reset(snapshot.index, snapshot.term, membership))
+    async def prepare(self, image: ImageMeta, membership: Membership) -> None:
+        await self._on_raft_log(lambda: self._raft_log.prepare_reset(image.index, image.term, membership))
 
     async def cancel(self) -> None:
-        await self._on_journal(self._journal.cancel_reset)
+        await self._on_raft_log(self._raft_log.cancel_reset)
 
-    def installed(self, snapshot: SnapshotMeta, membership: Membership, digest: bytes) -> None:
+    def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
         self._applied.clear()
         self._serve_reads()
-        self._input(lambda: self._node.installed(snapshot, membership, digest))
+        self._input(lambda: self._node.installed(image, membership, digest))
 
     def not_installed(self, reason: str) -> None:
-        log.warning("a snapshot was not installed: %s", reason)
+        log.warning("a state image was not installed: %s", reason)
         self._input(self._node.install_failed)
 
     def broken(self, error: ReplicationError) -> None:
@@ -704,9 +704,9 @@ def _free_bytes(directory: str) -> float:
         return math.inf
 
 
-def _durable(journal: Journal) -> HelloState:
-    index = journal.durable_index
-    return HelloState(journal.term, index, journal.term_at(index))
+def _durable(raft_log: RaftLog) -> HelloState:
+    index = raft_log.durable_index
+    return HelloState(raft_log.term, index, raft_log.term_at(index))
 
 
 def _no_identity(disk: Disk, directory: str) -> str:

@@ -35,8 +35,8 @@ from keelfs.objects import garbage
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos.attr_layout import ATTR_BYTES
 from keelfs.raft.consensus.membership import Member, initial
+from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
 from keelfs.tls.certificates import make_ca
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
 
@@ -199,9 +199,9 @@ def test_the_json_of_a_cluster() -> None:
     assert sorted(documented("### keelfs cluster verify --json", 1)) == sorted(facts["nodes"][0])
 
 
-def test_the_json_of_a_snapshot(tmp_path: Path) -> None:
+def test_the_json_of_an_image(tmp_path: Path) -> None:
     member = Member("n1", "00000000-0000-0000-0000-000000000001", "h:3", "h:1", "h:2")
-    header = SnapshotHeader(member.incarnation, 7, 3, initial(member), bytes(16), "test", 0)
+    header = ImageHeader(member.incarnation, 7, 3, initial(member), bytes(16), "test", 0)
     write(RealDisk(), str(tmp_path / "f"), header, [b"state"])
     facts = snapshot.describe(tmp_path / "f")
     assert sorted(documented("### keelfs cluster snapshot show --json")) == sorted(facts)

@@ -421,7 +421,7 @@ WORST: Final[dict[str, Row]] = {
     **_rows("Admin.SetVolume SetVolume", _in_volume("Admin.SetVolume", "name", settings_json='{"trash_days": 2}')),
     **_rows("Admin.AddGrant AddGrant Admin.RevokeGrant RevokeGrant", _grants),
     **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Status", "ListVolumes", "ListGrants", "OwnGrants", "Members")},
-    **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Checkpoint", "SlicesInUse", "SaveSnapshot")},
+    **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Checkpoint", "SlicesInUse", "SaveImage")},
     **_rows("Admin.MarkDigest Admin.Digest", _digest),
     "Activity.History": _in_volume("Activity.History", span_s=1 << 30),
     "Changelog.Stat": _once("Changelog.Stat"),

@@ -65,10 +65,10 @@ class CrashOrderWorkload:
 
 def look(hands: Hands, root: Path, key: str) -> None:
     """At everything in one directory."""
-    hands.ask(trees.LOOK, key, None, partial(snapshot, Place(root, key)), changes=False)
+    hands.ask(trees.LOOK, key, None, partial(contents_of, Place(root, key)), changes=False)
 
 
-def snapshot(place: Place) -> list[Any]:
+def contents_of(place: Place) -> list[Any]:
     """Look until two looks in a row agree. A look takes many calls, and the late changes of a mount that was cut off can arrive
     between two of them. Raises OSError."""
     last = place.look([])

@@ -1,6 +1,6 @@
 """Which role may make which call of the admin port. A call without a row is refused to everybody (invariant A1).
 
-An administrator may make every call. An operator gets no file names and no data; dumps, snapshots and the changelog contain
+An administrator may make every call. An operator gets no file names and no data; dumps, state images and the changelog contain
 both. A caller with mount grants is confined by the call's handler, which gets a Tenant for it.
 """
 
@@ -114,7 +114,7 @@ RULES: Final[dict[str, Rule]] = {
     "Admin.Members": Rule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": Rule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
     "Admin.ListVolumes": Rule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
-    "Admin.SaveSnapshot": Rule(_MIRROR, logged=True),
+    "Admin.SaveImage": Rule(_MIRROR, logged=True),
     "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary GetQuota ListQuotas", Rule(_MOUNT)),
     **_rows("Admin", "SetQuota RemoveTree", Rule(_MOUNT)),

@@ -1,7 +1,7 @@
 """The administrative calls about the cluster: members, leadership, digests, backups.
 
 The rules for changes are enforced below (raft/consensus/membership.py, ClusterControl); this module makes the requests and
-reports the results. A single node has no members to change, but its digest and snapshot are the same as in a cluster created
+reports the results. A single node has no members to change, but its digest and state image are the same as in a cluster created
 from it.
 """
 
@@ -60,7 +60,7 @@ class StateDigest(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class SavedImage:
     """A file with the state as of `index`. The caller must remove it."""
 
     path: Path
@@ -76,8 +76,8 @@ class Local(Protocol):
     async def digest(self, index: int) -> StateDigest:
         """The digest at `index`; waits until it is computed."""
 
-    async def save(self) -> Snapshot:
-        """Save a snapshot. Raises OSError, StoreError."""
+    async def save(self) -> SavedImage:
+        """Save a state image. Raises OSError, StoreError."""
 
 
 class ClusterAdmin(AdminPortService):
@@ -215,24 +215,24 @@ class ClusterAdmin(AdminPortService):
         return admin_pb2.DigestReply(index=digest.index, state=digest.state, chain=digest.chain, keys=digest.keys)
 
     @streaming
-    async def SaveSnapshot(
-        self, request: admin_pb2.SaveSnapshotRequest, context: object
-    ) -> AsyncGenerator[admin_pb2.SnapshotPiece, None]:
+    async def SaveImage(
+        self, request: admin_pb2.SaveImageRequest, context: object
+    ) -> AsyncGenerator[admin_pb2.ImagePiece, None]:
         """A backup in pieces. One at a time, because each needs the disk space of a whole state."""
         if self._saving.locked():
-            raise AdminError(errno.EBUSY, "busy", "another snapshot of this node is being saved; try again when it is done")
+            raise AdminError(errno.EBUSY, "busy", "another state image of this node is being saved; try again when it is done")
         async with self._saving:
-            snapshot = await self._local.save()
+            image = await self._local.save()
             try:
-                file = await asyncio.to_thread(snapshot.path.open, "rb")
+                file = await asyncio.to_thread(image.path.open, "rb")
             finally:
                 with contextlib.suppress(OSError):
-                    snapshot.path.unlink()  # the open file stays; nothing is left behind when this process dies
-                    snapshot.path.parent.rmdir()  # unless something else is in it
+                    image.path.unlink()  # the open file stays; nothing is left behind when this process dies
+                    image.path.parent.rmdir()  # unless something else is in it
             with file:
                 size = os.fstat(file.fileno()).st_size
                 sent = 0
                 while data := await asyncio.to_thread(file.read, PIECE_BYTES):
                     sent += len(data)
-                    yield admin_pb2.SnapshotPiece(index=snapshot.index, size=size, data=data)
-                _log.info("a snapshot was saved", index=snapshot.index, bytes=sent)
+                    yield admin_pb2.ImagePiece(index=image.index, size=size, data=data)
+                _log.info("a state image was saved", index=image.index, bytes=sent)

@@ -5,7 +5,7 @@ Rules
    Otherwise there is a gap, which `find` reports.
  - `append` returns when the blocks are durable. Only then may a checkpoint of the state rely on them.
  - `open` gets the position of the state. Later records are dropped, because the log's replay creates them again. If the files
-   do not lead exactly to that position (damage, an installed snapshot, a time without changelog), a new file begins there.
+   do not lead exactly to that position (damage, an installed state image, a time without changelog), a new file begins there.
  - The history never stops the state. On a full disk the oldest files are removed first, and in the end all of them.
 
 One worker thread calls `append`, `trim` and `pack`. Any thread may use the rest: `all` is replaced as a whole.

@@ -4,7 +4,7 @@ On the leader, the decoded operations come along as the hint, so that entries ne
 same way on every replica, its writes are rolled back and it is applied again with the damaged volume in quarantine
 (core/quarantine.py). Any other exception stops the replicator, because the state cannot be trusted any more.
 
-Snapshots and marks are views of the store between two entries (store/view.py) and do not block it. Installing a snapshot builds
+Images and marks are views of the store between two entries (store/view.py) and do not block it. Installing an image builds
 the new state in another file, in a worker thread, and then replaces the old one in a single step on the event loop. Until then
 the old state answers queries. The replicator holds back entries meanwhile, and `paused` holds back checkpoints.
 
@@ -223,7 +223,7 @@ class Applier:
         """Capture the current state. Raises OSError: EBUSY when too many captures are open."""
         self._captures = [capture for capture in self._captures if not capture.closed]
         if len(self._captures) >= CAPTURES_MAX:
-            raise OSError(errno.EBUSY, f"{CAPTURES_MAX} snapshots are being taken already")
+            raise OSError(errno.EBUSY, f"{CAPTURES_MAX} state images are being taken already")
         try:
             capture = StateCapture(self._store.view())
         except StoreError as error:

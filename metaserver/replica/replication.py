@@ -11,15 +11,15 @@ import time
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.core.cluster import formats
-from keelfs.metaserver.admin.cluster_admin import Snapshot
+from keelfs.metaserver.admin.cluster_admin import SavedImage
 from keelfs.metaserver.config import EXIT_CONFIG, EXIT_CORRUPT, ServerError
 from keelfs.raft.api import ClusterControl, Replicator
 from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, write
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.matching import SINGLE_TERM
-from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, SnapshotReader, file_name, sweep, write
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 BOOK_NAME: Final = "peers"  # equals keelfs.raft.peer.peer_book.FILE_NAME, which a single node need not import
-SNAPSHOTS_NAME: Final = "snapshots"  # in the data directory, as on a node of a cluster
+IMAGES_NAME: Final = "images"  # in the data directory, as on a node of a cluster
 
 
 class NodeReplicator(Replicator, Protocol):
@@ -85,11 +85,11 @@ def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
 
 def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> Replication:
     from keelfs.raft.cluster import ClusterOptions, ClusterReplicator  # not needed on a single node
-    from keelfs.raft.log.journal import JournalOptions
+    from keelfs.raft.log.raft_log import RaftLogOptions
     from keelfs.raft.log.wal import WalOptions
 
-    journal = JournalOptions(WalOptions(segment_bytes=config.log_segment_bytes), retain_bytes=config.log_retain_bytes)
-    options = ClusterOptions(name=name, peer_listen=peer_listen, tls=config.tls, journal=journal, state_format=formats.NEWEST)
+    raft_log = RaftLogOptions(WalOptions(segment_bytes=config.log_segment_bytes), retain_bytes=config.log_retain_bytes)
+    options = ClusterOptions(name=name, peer_listen=peer_listen, tls=config.tls, raft_log=raft_log, state_format=formats.NEWEST)
     node = ClusterReplicator(config.data_dir, state, options)
     return Replication(node, node)
 
@@ -122,18 +122,18 @@ class NodeState:
     async def digest(self, index: int) -> StateDigest:
         return await self._applier.state_digest(index)
 
-    async def save(self) -> Snapshot:
-        path = await self._cluster.save_snapshot() if self._cluster is not None else await self._save_alone()
-        return Snapshot(path, await asyncio.to_thread(self._index_of, path))
+    async def save(self) -> SavedImage:
+        path = await self._cluster.save_image() if self._cluster is not None else await self._save_alone()
+        return SavedImage(path, await asyncio.to_thread(self._index_of, path))
 
     async def _save_alone(self) -> Path:
-        """Save a snapshot without members, as a cluster created from this directory would."""
-        directory = self._directory / SNAPSHOTS_NAME
+        """Save a state image without members, as a cluster created from this directory would."""
+        directory = self._directory / IMAGES_NAME
         self._disk.make_directory(str(directory))
-        sweep(self._disk, str(directory), frozenset())  # leftovers of a process that died; only one snapshot is saved at a time
+        sweep(self._disk, str(directory), frozenset())  # leftovers of a process that died; only one image is saved at a time
         capture = await self._applier.capture()
         try:
-            header = SnapshotHeader(
+            header = ImageHeader(
                 self._identity().cluster_id,
                 capture.index,
                 SINGLE_TERM if capture.index else 0,
@@ -149,5 +149,5 @@ class NodeState:
         return path
 
     def _index_of(self, path: Path) -> int:
-        with SnapshotReader(self._disk, str(path)) as reader:
+        with ImageReader(self._disk, str(path)) as reader:
             return reader.header.index

@@ -5,7 +5,7 @@ lmdb_store    the durable bottom layer; with data_file, incoming and lmdb_errors
 layered       the layers as one map: what `apply` and the queries work on
 checkpointer  when layers go down, and what the server must know about that
 view          the state as of one index, while it goes on changing
-state_stream  the state as bytes: in snapshots, and to be compared
+state_stream  the state as bytes: in state images, and to be compared
 incoming      another state, until it takes the place of this one
 marks         digests of the whole state at marked indexes
 memory_store  the twin without a disk, for tests and simulation

@@ -82,7 +82,7 @@ class Store(WriteTxn, Protocol):
         No checkpoint or entry may be in progress. After StoreError, `incoming.adopted` says whether the state was replaced.
         """
 
-    def snapshot_scan(self) -> Iterator[tuple[bytes, bytes]]:
+    def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
         """All pairs in key order as of the call, unaffected by later writes."""
 
     def close(self) -> None:

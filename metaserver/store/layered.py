@@ -185,8 +185,8 @@ class LayeredStore:
         self.write_frozen()
         self.checkpointed()
 
-    def snapshot_scan(self) -> Iterator[tuple[bytes, bytes]]:
-        merged = self._disk.snapshot()
+    def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
+        merged = self._disk.full_scan()
         for layer in (self._frozen, self._hot):
             if layer is not None and layer.changes:
                 merged = merge(iter(sorted(layer.changes.items())), merged)
@@ -197,7 +197,7 @@ class LayeredStore:
         state unchanged."""
         incoming = self.receive(self._index_applied, self._digest)
         try:
-            pairs = self.snapshot_scan()
+            pairs = self.full_scan()
             while run := list(islice(pairs, STRETCH_KEYS)):
                 incoming.add(run)
             incoming.finish()

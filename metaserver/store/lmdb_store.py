@@ -143,7 +143,7 @@ class LmdbStore:
             raise self._translate(e) from e
         return iter(()) if cursor is None else self._walk(cursor, prefix)
 
-    def snapshot(self) -> Iterator[tuple[bytes, bytes]]:
+    def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
         """All pairs as of the call, unaffected by `renew`. Keep it short: while it is open, LMDB cannot reuse the pages it
         sees."""
         with translated(self._path):

@@ -105,7 +105,7 @@ class MemoryStore:
         self._digest = incoming.digest
         incoming.adopted = True
 
-    def snapshot_scan(self) -> Iterator[tuple[bytes, bytes]]:
+    def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
         return iter(sorted(self._values.items()))
 
     def close(self) -> None:

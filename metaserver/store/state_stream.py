@@ -1,4 +1,4 @@
-"""The state as a stream of bytes, the same bytes for the same state: what snapshots are made of and what `verify` compares.
+"""The state as a stream of bytes, the same bytes for the same state: what state images are made of and what `verify` compares.
 
     pair      key length u16 (1..511), value length u32, key, value     in ascending order of the keys
     end       0 u16, 0 u32, number of pairs u64                         nothing follows

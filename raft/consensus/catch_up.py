@@ -1,11 +1,11 @@
-"""The part of the log that a leader keeps for a follower that needs a snapshot.
+"""The part of the log that a leader keeps for a follower that needs a state image.
 
-A snapshot is useless unless the log still continues it when the follower has installed it. So the leader keeps the log from the
-moment at which it begins the snapshot until the follower has caught up, however long that takes. It gives up when the follower
+An image is useless unless the log still continues it when the follower has installed it. So the leader keeps the log from the
+moment at which it begins the image until the follower has caught up, however long that takes. It gives up when the follower
 makes no progress for `Timing.stalled_s`, or when the log gets too large.
 
     phase                       progress is
-    the snapshot is made        any answer of the follower
+    the state image is made        any answer of the follower
     it is pulled                a request for a piece
     it is installed             any answer: the follower reports nothing else until it is done
     the log is sent after it    an acknowledgement of new entries
@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class CatchUp:
-    """Entries after `index` are kept. `is_waiting`: the snapshot is being made or installed."""
+    """Entries after `index` are kept. `is_waiting`: the state image is being made or installed."""
 
     index: int
     progress_at: float

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.consensus.timing import Timing
-    from keelfs.raft.log.journal import Journal
+    from keelfs.raft.log.raft_log import RaftLog
     from keelfs.raft.log.record import Entry
 
 NEVER = float("inf")
@@ -70,7 +70,7 @@ class Elections(Upstream):
     def __init__(
         self,
         name: str,
-        journal: Journal,
+        raft_log: RaftLog,
         send: Callable[[str, Message], bool],
         clock: Callable[[], float],
         rng: random.Random,
@@ -92,14 +92,14 @@ class Elections(Upstream):
         self._transfer_token: object | None = None
         self._transfer_until = NEVER
         self._told: tuple[str, str | None, int] | None = None
-        super().__init__(name, journal, send, applied_index)
+        super().__init__(name, raft_log, send, applied_index)
         # A node that starts does not know whether there is a leader, so it waits a full timeout; a single voter need not.
         self._election_at = self._clock() + (0.0 if self._alone else self._election_timeout())
 
     # -- small questions -----------------------------------------------------------------------------------------------------
 
     #: The membership in force: the newest in the log, committed or not (thesis 4.1).
-    members: Membership = property(attrgetter("journal.membership"))  # type: ignore[assignment]  # read for every entry
+    members: Membership = property(attrgetter("raft_log.membership"))  # type: ignore[assignment]  # read for every entry
 
     @property
     def is_voter(self) -> bool:
@@ -127,7 +127,7 @@ class Elections(Upstream):
 
     def _is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Section 5.4.1: the other node's log is at least as up to date as this one."""
-        return (last_term, last_index) >= (self.journal.last_term, self.journal.last_index)
+        return (last_term, last_index) >= (self.raft_log.last_term, self.raft_log.last_index)
 
     # -- changes of role -----------------------------------------------------------------------------------------------------
 
@@ -177,7 +177,7 @@ class Elections(Upstream):
         self._asking = self.term + 1
         self._votes = {self.name}
         self._election_at = self._clock() + self._election_timeout()
-        question = PreVote(self._asking, self.journal.last_index, self.journal.last_term)
+        question = PreVote(self._asking, self.raft_log.last_index, self.raft_log.last_term)
         for voter in self._other_voters():
             self.send(voter, question)
         self._count_answers()
@@ -194,7 +194,7 @@ class Elections(Upstream):
         self.set_role(CANDIDATE)
         self._votes = {self.name}
         self._election_at = self._clock() + self._election_timeout()
-        request = Vote(self.term, self.journal.last_index, self.journal.last_term, transfer)
+        request = Vote(self.term, self.raft_log.last_index, self.raft_log.last_term, transfer)
         for voter in self._other_voters():
             self.send(voter, request)
         self._count_votes()

@@ -1,7 +1,7 @@
 """The messages between the nodes of a cluster, as values. peer_wire.py encodes and decodes them.
 
 Every message carries the sender's term (Raft, figure 2). Answers repeat what identifies the question, so that late, duplicate
-or reordered answers are recognised. `Pre*` are the rounds of PreVote (thesis, section 9.6). Snapshots are pulled: the leader
+or reordered answers are recognised. `Pre*` are the rounds of PreVote (thesis, section 9.6). State images are pulled: the leader
 offers one, and the follower requests piece after piece, so the follower decides the speed, the order and where to resume.
 """
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotMeta:
-    """Identifies a snapshot file among peers. `checksum` covers the whole file."""
+class ImageMeta:
+    """Identifies a state image file among peers. `checksum` covers the whole file."""
 
     index: int
     term: int
@@ -112,7 +112,7 @@ class ReadIndexReply:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotOffer:
+class ImageOffer:
     """The leader's log no longer reaches back to the follower's position: it offers this state. `size` and `checksum` are the
     file's.
     """
@@ -125,8 +125,8 @@ class SnapshotOffer:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotPull:
-    """Request the piece at `offset` of the snapshot of (`index`, `index_term`). `offset` == size: it is installed."""
+class ImagePull:
+    """Request the piece at `offset` of the state image of (`index`, `index_term`). `offset` == size: it is installed."""
 
     term: int
     index: int
@@ -135,8 +135,8 @@ class SnapshotPull:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotPiece:
-    """Bytes of the file. Empty: the sender no longer has that snapshot; wait for another offer."""
+class ImagePiece:
+    """Bytes of the file. Empty: the sender no longer has that state image; wait for another offer."""
 
     term: int
     index: int
@@ -172,9 +172,9 @@ Message = (
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply
-    | SnapshotOffer
-    | SnapshotPull
-    | SnapshotPiece
+    | ImageOffer
+    | ImagePull
+    | ImagePiece
     | Diverged
     | StateReport
 )

@@ -1,14 +1,14 @@
 """One node of a cluster: its complete interface, on top of elections.py and replication.py.
 
-Inputs are `receive`, `connected`, `disconnected`, `propose`, `change`, `read`, `transfer`, `applied`, `trim`, the snapshot
+Inputs are `receive`, `connected`, `disconnected`, `propose`, `change`, `read`, `transfer`, `applied`, `trim`, the state image
 calls, and `tick`. After any number of them the owner calls `flush` once: it sends, makes the log durable with one write,
-answers, commits and hands entries over. All on one thread. Output goes through `send`, NodeEvents and SnapshotPort. The node
+answers, commits and hands entries over. All on one thread. Output goes through `send`, NodeEvents and ImagePort. The node
 uses only the clock and the random numbers that it was given, so that a simulator can control time, network and disk.
 
 A token stands for one request and comes back exactly once, in one of NodeEvents' methods. After `events.halted` nothing is
 answered any more: the owner fails all open requests.
 
-Snapshot files are made and installed elsewhere (SnapshotPort). The node offers and pulls them. A snapshot never moves the
+State image files are made and installed elsewhere (ImagePort). The node offers and pulls them. A state image never moves the
 commit index by itself: only a state that a leader vouched for can be installed, and the log then begins after it.
 """
 
@@ -27,14 +27,14 @@ from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
     Diverged,
+    ImageMeta,
+    ImageOffer,
+    ImagePiece,
+    ImagePull,
     PreVote,
     PreVoteReply,
     ReadIndex,
     ReadIndexReply,
-    SnapshotMeta,
-    SnapshotOffer,
-    SnapshotPiece,
-    SnapshotPull,
     StateReport,
     TimeoutNow,
     Vote,
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.consensus.progress import Progress
-    from keelfs.raft.log.journal import Journal
+    from keelfs.raft.log.raft_log import RaftLog
 
 log = logging.getLogger(__name__)
 Ts = TypeVarTuple("Ts")
@@ -68,25 +68,25 @@ EBUSY: Final = 16
 TERM_LEAP_MAX: Final = 1 << 32
 
 
-class SnapshotPort(Protocol):
-    """Access to snapshot files for the node's thread. The methods must not block for long."""
+class ImagePort(Protocol):
+    """Access to state image files for the node's thread. The methods must not block for long."""
 
-    def newest(self) -> SnapshotMeta | None:
-        """The newest complete snapshot on this node."""
+    def newest(self) -> ImageMeta | None:
+        """The newest complete state image on this node."""
 
     def want(self) -> None:
-        """Start making a new snapshot, unless one is being made."""
+        """Start making a new state image, unless one is being made."""
 
-    def read(self, snapshot: SnapshotMeta, offset: int, count: int) -> bytes:
+    def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
         """Read a piece; b"" when the file is gone."""
 
-    def receive(self, snapshot: SnapshotMeta) -> int:
-        """Start receiving this snapshot. Returns the offset of the first missing piece; the whole file may be here already."""
+    def receive(self, image: ImageMeta) -> int:
+        """Start receiving this image. Returns the offset of the first missing piece; the whole file may be here already."""
 
-    def write(self, snapshot: SnapshotMeta, offset: int, data: bytes) -> int:
+    def write(self, image: ImageMeta, offset: int, data: bytes) -> int:
         """Write a received piece; returns the offset of the next one. Raises OSError."""
 
-    def install(self, snapshot: SnapshotMeta) -> None:
+    def install(self, image: ImageMeta) -> None:
         """All pieces are here: verify them and replace the state, in the background. Ends with `RaftNode.installed`."""
 
 
@@ -94,12 +94,12 @@ class RaftNode(Replication):
     def __init__(
         self,
         name: str,
-        journal: Journal,
+        raft_log: RaftLog,
         send: Callable[[str, Message], bool],
         clock: Callable[[], float],
         rng: random.Random,
         events: NodeEvents,
-        snapshots: SnapshotPort,
+        images: ImagePort,
         *,
         applied_index: int,
         timing: Timing | None = None,
@@ -107,24 +107,24 @@ class RaftNode(Replication):
     ) -> None:
         self.agreement = Agreement()
         self.state_reports = StateReports()
-        self._snapshots = snapshots
+        self._images = images
         self._reads = Reads()
         self._change_token: tuple[int, object] | None = None  # the entry of the current membership change, and its token
         self._asked: dict[int, _Asked] = {}  # reads for which a leader was asked
         self._asked_last = rng.getrandbits(48)  # random, so that answers to an earlier process do not match
         self._transfer_told = False
         self._transfer_state = 0  # how far the target's state must be
-        self._incoming: SnapshotMeta | None = None
+        self._incoming: ImageMeta | None = None
         self._pulled_at = 0  # offset of the last requested piece
         self._installing = False
         self._told_settled = True
-        self._offer_at: dict[str, float] = {}  # earliest time of the next offer: limits retries of a failing snapshot
-        self._settling: tuple[SnapshotMeta, Membership, bytes] | None = None  # installed, but not yet recorded in the journal
+        self._offer_at: dict[str, float] = {}  # earliest time of the next offer: limits retries of a failing state image
+        self._settling: tuple[ImageMeta, Membership, bytes] | None = None  # installed, but not yet recorded in the log
         self._applied_index = applied_index
         self._ticked_at = clock()
         self._handed_bytes: dict[int, int] = {}
         self._handed_total = 0
-        super().__init__(name, journal, send, clock, rng, timing or Timing(), events, applied_index, flow or Flow())
+        super().__init__(name, raft_log, send, clock, rng, timing or Timing(), events, applied_index, flow or Flow())
 
     # -- inputs --------------------------------------------------------------------------------------------------------------
 
@@ -172,7 +172,7 @@ class RaftNode(Replication):
     def _not_logged(self, token: object, error: ReplicationError) -> None:
         self.events.rejected(token, error)
         if not isinstance(error, Refused):
-            self._stop(error)  # the journal has failed
+            self._stop(error)  # the log has failed
 
     def read(self, token: object) -> None:
         """Ask when a read may be served; ends in `read_ready` or `rejected`."""
@@ -210,15 +210,15 @@ class RaftNode(Replication):
         self.agreement.record(index, digest)
 
     def trim(self, index: int, free_bytes: float = math.inf) -> None:
-        """The state is durable up to `index`: remove the log before it, except what followers need after a snapshot. For them,
+        """The state is durable up to `index`: remove the log before it, except what followers need after an image. For them,
         the log takes at most as much space as is still free on its disk."""
         point = min([index, *(self._kept_after(name, peer, index, free_bytes) for name, peer in self.peers.items())])
-        if point > self.journal.base_index:
-            self._guard(self.journal.trim, min(point, self.handed_index))
+        if point > self.raft_log.base_index:
+            self._guard(self.raft_log.trim, min(point, self.handed_index))
 
     def _kept_after(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
         """How far the log may be trimmed for this follower's sake. Gives up on it at the limits."""
-        catch_up, size = peer.catch_up, self.journal.size_bytes
+        catch_up, size = peer.catch_up, self.raft_log.size_bytes
         if catch_up is None:
             return index
         if self._clock() - catch_up.progress_at > self.timing.stalled_s:
@@ -281,16 +281,16 @@ class RaftNode(Replication):
         """After a flush: the seconds until the next one is due even without an input. Infinite if nothing is held back."""
         if self.role != LEADER or self.stopped is not None:
             return NEVER
-        return max(self.batching.due_at(self.journal.last_index) - self._clock(), 0.0)
+        return max(self.batching.due_at(self.raft_log.last_index) - self._clock(), 0.0)
 
     @property
     def needs_sync(self) -> bool:
-        return self.stopped is None and self.journal.dirty
+        return self.stopped is None and self.raft_log.dirty
 
     def sync(self) -> ReplicationError | None:
         """Make the log durable; returns the error if it failed. May run in another thread while nothing else calls the node."""
         try:
-            self.journal.sync()
+            self.raft_log.sync()
         except ReplicationError as error:
             return error
         return None
@@ -302,7 +302,7 @@ class RaftNode(Replication):
     def _begin_flush(self) -> None:
         if self._settling is not None:
             with contextlib.suppress(Refused):
-                self._settle_snapshot()
+                self._settle_image()
         if self.role == LEADER:
             self._count()  # count acknowledgements first, so that this flush announces the new commit index
             if self._reads.wants_round and self.commit_index >= self.noop_index:
@@ -331,7 +331,7 @@ class RaftNode(Replication):
         newest_first = [self.members]
         while newest_first[-1].index > self.commit_index:
             try:
-                newest_first.append(self.journal.membership_at(newest_first[-1].index - 1))
+                newest_first.append(self.raft_log.membership_at(newest_first[-1].index - 1))
             except ValueError:  # the one before is no longer known, so it was committed
                 break
         return members.acquaintances(newest_first)
@@ -396,7 +396,7 @@ class RaftNode(Replication):
         """The connection to this peer was replaced: messages under way in either direction are lost."""
         peer = self.peers.get(name)
         if peer is not None:
-            peer.restart(self.journal.last_index)
+            peer.restart(self.raft_log.last_index)
             peer.sent_at = -NEVER  # send to it at once
             self.batching.hurry()
 
@@ -418,11 +418,11 @@ class RaftNode(Replication):
         """Refuse a change that would cost the quorum, or promote a learner that is too far behind."""
         for name in after.voters - self.members.voters:
             peer = self.peers.get(name)
-            lag = self.journal.last_index - (peer.match if peer else 0)
+            lag = self.raft_log.last_index - (peer.match if peer else 0)
             if lag > self.flow.promote_lag:
                 raise Refused(EBUSY, f"node {name!r} lacks {lag} entries; wait until it has caught up")
-            if peer is not None and peer.match < self.journal.base_index:  # however short the log is, the state may be large
-                raise Refused(EBUSY, f"node {name!r} has not installed its snapshot yet; wait until it has caught up")
+            if peer is not None and peer.match < self.raft_log.base_index:  # however short the log is, the state may be large
+                raise Refused(EBUSY, f"node {name!r} has not installed its state image yet; wait until it has caught up")
         if not force:
             horizon = self._clock() - self.timing.election_max_s
             heard = {name for name, peer in self.peers.items() if peer.heard_at > horizon and self.is_connected(name)}
@@ -452,7 +452,7 @@ class RaftNode(Replication):
         peer = self.peers.get(to or "")
         if to is None or peer is None or self._transfer_told or self._tokens or self._change_token is not None:
             return
-        if peer.match == self.journal.last_index and peer.has_applied(self._transfer_state):
+        if peer.match == self.raft_log.last_index and peer.has_applied(self._transfer_state):
             self._transfer_told = self.send(to, TimeoutNow(self.term))
 
     # -- reads ---------------------------------------------------------------------------------------------------------------
@@ -477,7 +477,7 @@ class RaftNode(Replication):
         if peer is None:
             return
         now = self._clock()
-        if self.journal.base_index < peer.next <= index and peer.may_send(self.flow, now):
+        if self.raft_log.base_index < peer.next <= index and peer.may_send(self.flow, now):
             self._send_entries(token.sender, peer, now)  # they were held back
         if peer.commit_told < index:
             self._send_sign(token.sender, peer, now)  # it must learn the commit index before it can serve the read
@@ -517,15 +517,15 @@ class RaftNode(Replication):
 
     def _hand_over(self) -> None:
         """Hand over committed entries that are durable here, in order, within the limit for unapplied entries."""
-        journal, flow = self.journal, self.flow
-        last = min(self.commit_index, journal.durable_index)
+        raft_log, flow = self.raft_log, self.flow
+        last = min(self.commit_index, raft_log.durable_index)
         while not self._installing and self.handed_index < last:
             room = flow.handed_bytes - self._handed_total
             count = flow.handed_entries - len(self._handed_bytes)
             if room <= 0 or count <= 0:
                 return
             stop = min(last, self.handed_index + count)
-            entries = journal.entries(self.handed_index + 1, min(room, flow.append_bytes), stop)
+            entries = raft_log.entries(self.handed_index + 1, min(room, flow.append_bytes), stop)
             handed = []
             for entry in entries:
                 size = record_size(len(entry.payload))
@@ -583,37 +583,37 @@ class RaftNode(Replication):
         if self.name in wrong:
             self._stop(_state_wrong(index))
 
-    # -- snapshots: the leader's side ----------------------------------------------------------------------------------------
+    # -- images: the leader's side ----------------------------------------------------------------------------------------
 
-    def _offer_snapshot(self, name: str, peer: Progress, now: float) -> None:
+    def _offer_image(self, name: str, peer: Progress, now: float) -> None:
         if now < self._offer_at.get(name, now) or now - peer.heard_at > self.timing.stalled_s:
             return
         self._offer_at[name] = now + self.timing.heartbeat_s
-        newest = self._snapshots.newest()
-        if newest is None or newest.index < self.journal.base_index:
+        newest = self._images.newest()
+        if newest is None or newest.index < self.raft_log.base_index:
             if peer.given_up:
-                log.warning("a snapshot for %s was in vain, and another one is made; check its disk and its network", name)
+                log.warning("a state image for %s was in vain, and another one is made; check its disk and its network", name)
                 peer.given_up = False
             if peer.catch_up is None or not peer.catch_up.is_waiting:
-                peer.catch_up = CatchUp(self.journal.base_index, peer.heard_at, is_waiting=True)
-            self._snapshots.want()
+                peer.catch_up = CatchUp(self.raft_log.base_index, peer.heard_at, is_waiting=True)
+            self._images.want()
             return
         if peer.offered is None or peer.offered[0] != newest.index:
             peer.catch_up = CatchUp(newest.index, now)
         elif now - peer.offered[1] < self.timing.election_min_s:
             return  # it is pulling: a second offer would start a second stream of pieces
         peer.offered = (newest.index, now)
-        self.send(name, SnapshotOffer(self.term, newest.index, newest.term, newest.size, newest.checksum))
+        self.send(name, ImageOffer(self.term, newest.index, newest.term, newest.size, newest.checksum))
 
-    def _on_snapshot_pull(self, sender: str, message: SnapshotPull) -> None:
+    def _on_image_pull(self, sender: str, message: ImagePull) -> None:
         peer = self.peers.get(sender)
         if self.role != LEADER or message.term != self.term or peer is None:
             return
         now = self._clock()
         peer.heard_at = now
-        newest = self._snapshots.newest()
+        newest = self._images.newest()
         if newest is None or (newest.index, newest.term) != (message.index, message.index_term):
-            self.send(sender, SnapshotPiece(self.term, message.index, message.index_term, message.offset, b""))
+            self.send(sender, ImagePiece(self.term, message.index, message.index_term, message.offset, b""))
             return
         if message.offset >= newest.size:
             self.agreement.forget(sender)
@@ -621,29 +621,29 @@ class RaftNode(Replication):
             peer.catch_up = CatchUp(peer.match, now)
             return
         peer.offered = (newest.index, now)
-        data = self._snapshots.read(newest, message.offset, self.flow.snapshot_piece_bytes)
+        data = self._images.read(newest, message.offset, self.flow.image_piece_bytes)
         peer.catch_up = CatchUp(newest.index, now, is_waiting=message.offset + len(data) >= newest.size)
-        self.send(sender, SnapshotPiece(self.term, newest.index, newest.term, message.offset, data))
+        self.send(sender, ImagePiece(self.term, newest.index, newest.term, message.offset, data))
 
-    # -- snapshots: the follower's side --------------------------------------------------------------------------------------
+    # -- images: the follower's side --------------------------------------------------------------------------------------
 
-    def _on_snapshot_offer(self, sender: str, message: SnapshotOffer) -> None:
+    def _on_image_offer(self, sender: str, message: ImageOffer) -> None:
         if message.term < self.term or self._installing:
             return
         if message.term > self.term:
             self._follow(message.term, sender)
         self._heard(sender)
-        offered = SnapshotMeta(message.index, message.index_term, message.size, message.checksum)
+        offered = ImageMeta(message.index, message.index_term, message.size, message.checksum)
         if offered.index <= self.commit_index:
             self._pull(offered, offered.size)  # this node has the whole file
             return
         try:
             self._incoming = offered
-            self._take_piece(offered, self._snapshots.receive(offered))
+            self._take_piece(offered, self._images.receive(offered))
         except OSError:
             self._incoming = None  # probably no space: the leader will offer again
 
-    def _on_snapshot_piece(self, sender: str, message: SnapshotPiece) -> None:
+    def _on_image_piece(self, sender: str, message: ImagePiece) -> None:
         incoming = self._incoming
         if message.term != self.term or sender != self.leader or incoming is None or self._installing:
             return
@@ -656,11 +656,11 @@ class RaftNode(Replication):
             self._incoming = None
             return
         try:
-            self._take_piece(incoming, self._snapshots.write(incoming, message.offset, message.data))
+            self._take_piece(incoming, self._images.write(incoming, message.offset, message.data))
         except OSError:
             self._incoming = None  # probably no space: the leader will offer again
 
-    def _take_piece(self, incoming: SnapshotMeta, offset: int) -> None:
+    def _take_piece(self, incoming: ImageMeta, offset: int) -> None:
         """The file is complete up to `offset`: request the next piece or install it."""
         if incoming.index <= self.commit_index:
             self._incoming = None
@@ -673,41 +673,41 @@ class RaftNode(Replication):
         if self.handed_index != self._applied_index:
             return  # committed entries are still being applied; the next offer comes soon
         self._installing = True
-        self._snapshots.install(incoming)
+        self._images.install(incoming)
 
-    def _pull(self, snapshot: SnapshotMeta, offset: int) -> None:
+    def _pull(self, image: ImageMeta, offset: int) -> None:
         if self.leader is not None:
-            self.send(self.leader, SnapshotPull(self.term, snapshot.index, snapshot.term, offset))
+            self.send(self.leader, ImagePull(self.term, image.index, image.term, offset))
 
-    def installed(self, snapshot: SnapshotMeta, membership: Membership, digest: bytes) -> None:
-        """The state was replaced by the snapshot, durably. The log continues after it as soon as the disk has room."""
-        self._settling = (snapshot, membership, digest)
-        self._guard(self._settle_snapshot)
+    def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
+        """The state was replaced by the state image, durably. The log continues after it as soon as the disk has room."""
+        self._settling = (image, membership, digest)
+        self._guard(self._settle_image)
 
-    def _settle_snapshot(self) -> None:
-        """Reset the journal to the snapshot. If it is refused, the journal is unchanged and nothing is handed over until a
+    def _settle_image(self) -> None:
+        """Reset the log to the state image. If it is refused, the log is unchanged and nothing is handed over until a
         later flush succeeds.
         """
         if self._settling is None:
             return
-        snapshot, membership, digest = self._settling
-        if self.journal.dirty:
-            self._synced(self.sync())  # entries after the snapshot stay in the log, and will be acknowledged
-        self.journal.reset(snapshot.index, snapshot.term, membership)
+        image, membership, digest = self._settling
+        if self.raft_log.dirty:
+            self._synced(self.sync())  # entries after the state image stay in the log, and will be acknowledged
+        self.raft_log.reset(image.index, image.term, membership)
         self._settling = None
-        if self._reply is not None and self._reply.match > self.journal.last_index:
+        if self._reply is not None and self._reply.match > self.raft_log.last_index:
             self._reply = None  # it acknowledges entries that are gone
-        self.commit_index = max(self.commit_index, snapshot.index)
-        self.handed_index = self._applied_index = snapshot.index
+        self.commit_index = max(self.commit_index, image.index)
+        self.handed_index = self._applied_index = image.index
         self._handed_bytes.clear()
         self._handed_total = 0
         self._membership_moved()
         self._installing, self._incoming = False, None
-        self.agreement.restart(snapshot.index, digest)
-        self._pull(snapshot, snapshot.size)
+        self.agreement.restart(image.index, digest)
+        self._pull(image, image.size)
 
     def install_failed(self) -> None:
-        """The snapshot was damaged or there was no room; the old state is still in place."""
+        """The state image was damaged or there was no room; the old state is still in place."""
         self._installing, self._incoming = False, None
 
 
@@ -740,9 +740,9 @@ _HANDLERS: Final[dict[type, Callable[[RaftNode, str, Any], None]]] = {
     TimeoutNow: RaftNode._on_timeout_now,
     ReadIndex: RaftNode._on_read_index,
     ReadIndexReply: RaftNode._on_read_index_reply,
-    SnapshotOffer: RaftNode._on_snapshot_offer,
-    SnapshotPull: RaftNode._on_snapshot_pull,
-    SnapshotPiece: RaftNode._on_snapshot_piece,
+    ImageOffer: RaftNode._on_image_offer,
+    ImagePull: RaftNode._on_image_pull,
+    ImagePiece: RaftNode._on_image_piece,
     Diverged: RaftNode._on_diverged,
     StateReport: RaftNode._on_state_report,
 }

@@ -2,12 +2,12 @@
 
     probe       where the logs match is unknown: one message at a time
     replicate   it is known: entries are sent without waiting for answers, up to the limits in Flow
-    snapshot    the leader's log begins after the follower's end: the follower receives the state
+    state image    the leader's log begins after the follower's end: the follower receives the state
 
 Rules: `match` only grows (section 5.3: what a follower acknowledged in this term stays there), and `match < next`. A lost
 message shows when a later one does not fit: the follower refuses it and the leader goes back, to `match` at most. After a lost
 connection the leader probes at the end of its own log, not at `match`: it may know nothing yet about a follower in this term,
-and the answer tells it everything. So nothing is sent twice, and a short disconnection does not cause a snapshot.
+and the answer tells it everything. So nothing is sent twice, and a short disconnection does not cause a state image.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class Progress:
         self.commit_told = 0
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of unanswered messages with entries
         self.inflight_bytes = 0
-        self.offered: tuple[int, float] | None = None  # the snapshot offered to it, and when it last requested a piece
-        self.catch_up: CatchUp | None = None  # from the start of its snapshot until it has caught up
+        self.offered: tuple[int, float] | None = None  # the state image offered to it, and when it last requested a piece
+        self.catch_up: CatchUp | None = None  # from the start of its state image until it has caught up
         self.given_up = False  # the log was released before it had caught up
         self.probed = 0  # the first entry of the unanswered probe, 0 = none was sent
         self.held_until = NEVER  # send no entries before then: it could not take them (a full disk)

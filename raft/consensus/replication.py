@@ -8,7 +8,7 @@ Rules:
 - The leader sends entries before it syncs them, so that its disk and the followers work in parallel. It counts itself only up
   to its own last sync.
 - Counting commits only entries of the leader's own term (figure 8); earlier entries are committed with them.
-- The commit index moves only by messages that were checked against the log, never by a snapshot or from disk.
+- The commit index moves only by messages that were checked against the log, never by a state image or from disk.
 - When the leader's own log cannot store entries that it has already sent (a full disk), their indexes must not be used again in
   this term: the leader steps down.
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.consensus.timing import Flow, Timing
     from keelfs.raft.errors import ReplicationError
-    from keelfs.raft.log.journal import Journal
+    from keelfs.raft.log.raft_log import RaftLog
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class Replication(Elections):
     def __init__(
         self,
         name: str,
-        journal: Journal,
+        raft_log: RaftLog,
         send: Callable[[str, Message], bool],
         clock: Callable[[], float],
         rng: random.Random,
@@ -64,8 +64,8 @@ class Replication(Elections):
         self._learned = 0  # follower: the leader's commit index, as far as it was checked against this log
         self._tokens: dict[int, object] = {}  # leader: the tokens of waiting entries
         self._reply: AppendReply | None = None  # follower: sent after the sync
-        self._told_membership = journal.membership
-        super().__init__(name, journal, send, clock, rng, timing, events, applied_index)
+        self._told_membership = raft_log.membership
+        super().__init__(name, raft_log, send, clock, rng, timing, events, applied_index)
 
     # -- leading -------------------------------------------------------------------------------------------------------------
 
@@ -76,15 +76,15 @@ class Replication(Elections):
         self.leader = self.name
         self.round = self._confirmed_round = 0
         self.batching = Batching(self.timing, self.flow)
-        self.peers = {name: Progress(self.journal.last_index + 1, now) for name in self._others}
+        self.peers = {name: Progress(self.raft_log.last_index + 1, now) for name in self._others}
         self._tokens = {}
-        self.noop_index = self.journal.last_index + 1
+        self.noop_index = self.raft_log.last_index + 1
         self._append_own(b"", NOOP)
 
     def _append_own(self, payload: bytes, kind: int = DATA) -> int:
         """Append an entry in this leader's term; returns its index."""
-        index = self.journal.last_index + 1
-        self.journal.append((Entry(index, self.term, payload, kind),))
+        index = self.raft_log.last_index + 1
+        self.raft_log.append((Entry(index, self.term, payload, kind),))
         self.batching.add(record_size(len(payload)))
         if kind != DATA:
             self.batching.hurry()
@@ -104,7 +104,7 @@ class Replication(Elections):
 
     def _membership_moved(self) -> None:
         """Another membership in the log is in force."""
-        membership = self.journal.membership
+        membership = self.raft_log.membership
         if membership == self._told_membership:
             return
         self._told_membership = membership
@@ -114,7 +114,7 @@ class Replication(Elections):
                 del self.peers[name]
             for name in self._others:
                 if name not in self.peers:
-                    self.peers[name] = Progress(self.journal.last_index + 1, now)
+                    self.peers[name] = Progress(self.raft_log.last_index + 1, now)
         self.events.membership_changed(membership)
 
     def _check_quorum(self, now: float) -> None:
@@ -127,7 +127,7 @@ class Replication(Elections):
 
     def _send_appends(self) -> None:
         """Send to every peer what it needs: entries, a round to confirm, or a heartbeat."""
-        now, last, quiet_s = self._clock(), self.journal.last_index, self.timing.heartbeat_s
+        now, last, quiet_s = self._clock(), self.raft_log.last_index, self.timing.heartbeat_s
         batching = self.batching
         if (last > batching.last or self.round > batching.round) and batching.is_due(now):
             batching.close(now, last, self.round, self.commit_index)
@@ -139,25 +139,25 @@ class Replication(Elections):
                 continue
             if not self.is_connected(name):
                 continue
-            if peer.next > self.journal.base_index:
+            if peer.next > self.raft_log.base_index:
                 while peer.next <= last and peer.may_send(self.flow, now):
                     if not self._send_entries(name, peer, now):
                         break
             else:
-                self._offer_snapshot(name, peer, now)
+                self._offer_image(name, peer, now)
             if now - peer.sent_at >= quiet_s or peer.round_sent < self.round:
                 self._send_sign(name, peer, now)
 
     def _expect_quorum(self) -> None:
         """Start the clock for what only the prompt followers have. It starts after this node's sync: theirs takes as long."""
-        batching, last = self.batching, self.journal.last_index
+        batching, last = self.batching, self.raft_log.last_index
         if self.commit_index < last > batching.last or self._confirmed_round < self.round > batching.round:
             batching.expect_quorum(self._clock())
 
     def _send_entries(self, name: str, peer: Progress, now: float) -> bool:
         prev, commit = peer.next - 1, max(self.batching.commit, peer.commit_told)
-        entries = self.journal.entries(peer.next, self.flow.append_bytes)
-        message = Append(self.term, prev, self.journal.term_at(prev), commit, self.round, entries)
+        entries = self.raft_log.entries(peer.next, self.flow.append_bytes)
+        message = Append(self.term, prev, self.raft_log.term_at(prev), commit, self.round, entries)
         if not self.send(name, message):
             return False  # its queue is full: the same entries are sent next time
         peer.sent(entries[-1].index, sum([record_size(len(entry.payload)) for entry in entries]))
@@ -167,9 +167,9 @@ class Replication(Elections):
     def _send_sign(self, name: str, peer: Progress, now: float) -> None:
         """Send a heartbeat. It also reveals lost messages and answers, because it must fit after everything sent."""
         prev = peer.next - 1
-        if prev < self.journal.base_index:
+        if prev < self.raft_log.base_index:
             prev = 0
-        term = self.journal.term_at(prev) if prev else 0
+        term = self.raft_log.term_at(prev) if prev else 0
         self.send(name, Append(self.term, prev, term, self.commit_index, self.round))
         peer.told(now, self.round, self.commit_index)
 
@@ -177,7 +177,7 @@ class Replication(Elections):
 
     def _on_append(self, sender: str, message: Append) -> None:
         if message.term < self.term:
-            self._replies.append((sender, AppendReply(self.term, False, self.journal.last_index, 0)))
+            self._replies.append((sender, AppendReply(self.term, False, self.raft_log.last_index, 0)))
             return
         if message.term > self.term:
             self._follow(message.term, sender)
@@ -195,44 +195,44 @@ class Replication(Elections):
         """Make the log continue like the leader's. Returns the index up to which they are equal now, None if they do not match
         before `entries`.
         """
-        journal = self.journal
-        prev, base = message.prev_index, journal.base_index
+        raft_log = self.raft_log
+        prev, base = message.prev_index, raft_log.base_index
         entries = message.entries
         if prev < base:  # everything up to the base is committed, so it is equal on the leader, and durable
-            if any(entry.index == base and entry.term != journal.base_term for entry in entries):
+            if any(entry.index == base and entry.term != raft_log.base_term for entry in entries):
                 self._require_uncommitted(base)
             entries = tuple(entry for entry in entries if entry.index > base)
             prev = base
-        elif prev > journal.last_index:
+        elif prev > raft_log.last_index:
             return None
-        elif journal.term_at(prev) != message.prev_term:
+        elif raft_log.term_at(prev) != message.prev_term:
             self._require_uncommitted(prev)
             return None
         new = self._first_new(entries)
         if new < len(entries):
             fresh = entries[new:]
-            if fresh[0].index <= journal.last_index:
+            if fresh[0].index <= raft_log.last_index:
                 self._cut_conflict(fresh[0])
             try:
-                journal.append(fresh)
+                raft_log.append(fresh)
             except Refused:
                 return fresh[0].index - 1
-            if journal.membership is not self._told_membership:
+            if raft_log.membership is not self._told_membership:
                 self._membership_moved()
         return prev + len(entries)
 
     def _first_new(self, entries: tuple[Entry, ...]) -> int:
         """The position of the first entry that is not in the log."""
-        journal = self.journal
-        last = journal.last_index
+        raft_log = self.raft_log
+        last = raft_log.last_index
         for position, entry in enumerate(entries):
-            if entry.index > last or journal.term_at(entry.index) != entry.term:
+            if entry.index > last or raft_log.term_at(entry.index) != entry.term:
                 return position
         return len(entries)
 
     def _cut_conflict(self, entry: Entry) -> None:
         self._require_uncommitted(entry.index)
-        self.journal.truncate_after(entry.index - 1)
+        self.raft_log.truncate_after(entry.index - 1)
         self._membership_moved()
 
     def _require_uncommitted(self, index: int) -> None:
@@ -245,13 +245,13 @@ class Replication(Elections):
 
     def _hint(self, prev: int) -> int:
         """Where the leader should try next: before all entries of the term that does not match (end of section 5.3)."""
-        journal = self.journal
-        if prev > journal.last_index:
-            return journal.last_index
-        floor = max(journal.base_index, self.commit_index)
+        raft_log = self.raft_log
+        if prev > raft_log.last_index:
+            return raft_log.last_index
+        floor = max(raft_log.base_index, self.commit_index)
         if prev <= floor:
             return floor
-        return max(journal.term_start(prev) - 1, floor)
+        return max(raft_log.term_start(prev) - 1, floor)
 
     # -- the leader's side of answers ----------------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class Replication(Elections):
         peer.applied = message.point
         peer.round = max(peer.round, min(message.round, self.round))
         if message.success:
-            if message.match > self.journal.last_index:
+            if message.match > self.raft_log.last_index:
                 return  # it acknowledges entries that were never sent: ignore it
             peer.acknowledged(message.match)
             if sender not in self.batching.prompt and sender in self.members.voters:
@@ -276,17 +276,17 @@ class Replication(Elections):
         if peer.catch_up is not None:
             peer.catch_up.answered(peer.match, peer.heard_at)
             if peer.match >= self.commit_index:
-                log.info("%s has caught up after its snapshot", sender)
+                log.info("%s has caught up after its state image", sender)
                 peer.catch_up = None
         self._compare(sender, message)
 
     def _advance_commit(self) -> None:
         """Sections 5.3 and 5.4.2. The leader counts itself only while it is a voter, and only up to its last sync."""
-        journal, committed = self.journal, self.commit_index
-        if journal.last_index == committed:
+        raft_log, committed = self.raft_log, self.commit_index
+        if raft_log.last_index == committed:
             return
-        members = journal.membership
-        matches = [journal.durable_index] if self.name in members.voters else []
+        members = raft_log.membership
+        matches = [raft_log.durable_index] if self.name in members.voters else []
         for name, peer in self.peers.items():
             if peer.match > committed and name in members.voters:
                 matches.append(peer.match)
@@ -294,7 +294,7 @@ class Replication(Elections):
         if len(matches) < members.quorum:
             return
         index = matches[len(matches) - members.quorum]
-        if index > committed and journal.term_at(index) == self.term:
+        if index > committed and raft_log.term_at(index) == self.term:
             self.commit_index = index
             self.batching.quorum_answered()
 
@@ -306,13 +306,13 @@ class Replication(Elections):
             self._taken_back()
         elif failure is not None:
             raise failure
-        self._learned = min(self._learned, self.journal.durable_index)
+        self._learned = min(self._learned, self.raft_log.durable_index)
         if self._learned > self.commit_index and self.role != LEADER:
             self.commit_index = self._learned
 
     def _taken_back(self) -> None:
         """The disk is full, and entries appended since the last sync were removed from the log."""
-        last = self.journal.last_index
+        last = self.raft_log.last_index
         if self.role != FOLLOWER or self._asking:
             # A leader has sent these entries, or a candidate has told voters how long its log is: neither is true any more.
             self._follow(self.term, None)
@@ -320,7 +320,7 @@ class Replication(Elections):
             self._reply = AppendReply(self._reply.term, False, last, self._reply.round)
         self._membership_moved()
 
-    def _offer_snapshot(self, name: str, peer: Progress, now: float) -> None:
+    def _offer_image(self, name: str, peer: Progress, now: float) -> None:
         raise NotImplementedError
 
     def _compare(self, sender: str, message: AppendReply) -> None:

@@ -64,6 +64,6 @@ class Flow:
     promote_lag: int = 1024
     #: Leadership is transferred to a node whose state lacks at most this many entries: it serves nobody before it has them.
     transfer_lag: int = 16
-    snapshot_piece_bytes: int = 1 << 20
+    image_piece_bytes: int = 1 << 20
     #: The log grows to at most this size for followers that catch up (catch_up.py).
     catch_up_bytes: int = 16 << 30

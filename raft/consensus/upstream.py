@@ -1,7 +1,7 @@
 """pysyncobj's SyncObj as a safe base class: readable names for its state, and its unsafe methods replaced or disabled.
 
 pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, the set of connected
-nodes, and the journal that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely
+nodes, and the log that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely
 acknowledge writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every
 other path
 into the old code ends in `_shut`. private.py lists every upstream method that is replaced, disabled, or used although it is
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.log.journal import Journal
+    from keelfs.raft.log.raft_log import RaftLog
 
 FOLLOWER: Final = 0  # pysyncobj's _RAFT_STATE
 CANDIDATE: Final = 1
@@ -59,12 +59,12 @@ def _field(name: str) -> Any:
 
 
 class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
-    """SyncObj with our journal and send function. One thread; it has no clock, socket, file or random numbers of its own."""
+    """SyncObj with our log and send function. One thread; it has no clock, socket, file or random numbers of its own."""
 
-    def __init__(self, name: str, journal: Journal, send: Callable[[str, Message], bool], commit_index: int) -> None:
+    def __init__(self, name: str, raft_log: RaftLog, send: Callable[[str, Message], bool], commit_index: int) -> None:
         """`commit_index`: the last index that the state machine has applied, which is therefore committed."""
         self.name = name  # first: upstream's constructor reads every attribute, including properties
-        self.journal = journal
+        self.raft_log = raft_log
         #: Sends a message; False when it is certainly lost.
         self.send = send
         #: The leader of this term, as far as this node knows.
@@ -72,9 +72,9 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, commandsQueueSize=1)
         super().__init__(Node(name), [], conf, transport=Port(send))
         self._poller = None  # frees its descriptor: nothing is polled here
-        self._SyncObj__raftLog = journal
-        self._SyncObj__raftCurrentTerm = journal.getCurrentTerm()
-        self._SyncObj__votedForNodeId = journal.getVotedForNodeId()
+        self._SyncObj__raftLog = raft_log
+        self._SyncObj__raftCurrentTerm = raft_log.getCurrentTerm()
+        self._SyncObj__votedForNodeId = raft_log.getVotedForNodeId()
         self._SyncObj__raftCommitIndex = commit_index
         self._SyncObj__raftLastApplied = commit_index
         self._nodes: dict[str, Node] = {}
@@ -99,7 +99,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
 
     def set_term(self, term: int, voted_for: str) -> None:
         """Durable on return (figure 2: updated on stable storage before responding to RPCs). Raises Stopped, Refused."""
-        self.journal.save_vote(term, voted_for)  # first: memory must not hold what the disk does not
+        self.raft_log.save_vote(term, voted_for)  # first: memory must not hold what the disk does not
         self._SyncObj__setCurrentTerm(term, voted_for or None)
 
     def is_connected(self, name: str) -> bool:

@@ -1,10 +1,10 @@
-"""The base file: the membership in force before the log begins, and the snapshot being installed.
+"""The base file: the membership in force before the log begins, and the state image being installed.
 
 The file `base` is checksummed and replaced atomically. Exactly the directories that were founded as a cluster or prepared to
 join one have it. Rules:
 - `membership` is the one in force at the entry before the log's first, or a newer one: it is saved here before the log loses
   the entry that sets it.
-- `pending` is written before a snapshot replaces the state, and removed when the log continues after the snapshot. In between,
+- `pending` is written before an image replaces the state, and removed when the log continues after the image. In between,
   state and log do not match, and only this record shows that this is not damage. `membership` does not change until then: if
   the state was not replaced, the old one is valid.
 
@@ -34,7 +34,7 @@ FILE_NAME = "base"
 
 _SIZE_MAX = 64 << 10
 _MAGIC = b"KEELBAS1"
-# magic with version; index and length of the membership; pending snapshot (or zeros): index, term, and the same two
+# magic with version; index and length of the membership; pending state image (or zeros): index, term, and the same two
 _FIELDS = struct.Struct("<8sQIQQQI")
 _CRC = struct.Struct("<I")
 _NO_MEMBERS = Membership()
@@ -42,7 +42,7 @@ _NO_MEMBERS = Membership()
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """A snapshot that is to replace the state: taken after entry `index` of `term`, with `membership` in force there."""
+    """A state image that is to replace the state: taken after entry `index` of `term`, with `membership` in force there."""
 
     index: int
     term: int

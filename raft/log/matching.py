@@ -6,7 +6,7 @@ combination means that a disk lost acknowledged writes, or that files of differe
 there could vote twice, or help to commit entries that contradict what it had acknowledged. So it is refused, and nothing on the
 disk is changed.
 
-Pure. journal.py performs the steps.
+Pure. raft_log.py performs the steps.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def _reset(found: Found) -> tuple[int, int] | None:
         return None
     pending = base.pending
     if pending is None or pending.index != found.state_index or pending.term == found.pending_term:
-        return None  # not installed, or the log agrees with the snapshot, so its later entries stay valid
+        return None  # not installed, or the log agrees with the state image, so its later entries stay valid
     return pending.index, pending.term
 
 

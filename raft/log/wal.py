@@ -245,7 +245,7 @@ class Wal:
         self._last = index
 
     def reset(self, index: int, term: int) -> None:
-        """Drop everything: the log continues after `index`, which came from a snapshot. Durable on return."""
+        """Drop everything: the log continues after `index`, which came from a state image. Durable on return."""
         self._check_idle()
         self._replace(base=index + 1, term_before=term, start=True)
         for segment in self._segments[:-1]:

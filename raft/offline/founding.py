@@ -26,8 +26,8 @@ from keelfs.raft.log.base import Base, BaseFile
 from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
 from keelfs.raft.log.identity import Identity
-from keelfs.raft.log.journal import WAL_NAME
 from keelfs.raft.log.matching import SINGLE_TERM
+from keelfs.raft.log.raft_log import WAL_NAME
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.wal import Wal, WalOptions
@@ -47,7 +47,7 @@ def found_cluster(
 ) -> Membership:
     """Make the directory the first node of a cluster with this single member; returns the membership.
 
-    `state_index`: the index of the directory's state when it has no log (a restored snapshot, taken at `state_term`; a single
+    `state_index`: the index of the directory's state when it has no log (a restored image, taken at `state_term`; a single
     node's log that was moved away). Raises Refused (EEXIST: there is a cluster already; EINVAL), LogCorrupt, Stopped, OSError
     (EBUSY: a server runs on it).
     """

@@ -28,7 +28,7 @@ from keelfs.raft.log import identity as identities
 from keelfs.raft.log.atomic_file import replace as replace_file
 from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.identity import Identity
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
 from keelfs.raft.offline import quarantine
 
@@ -52,11 +52,11 @@ def look(disk: Disk, directory: str, state_index: int) -> Survivor:
     runs).
     """
     identity = _identity(disk, directory)
-    journal = Journal.open(directory, disk=disk, identity=identity, state_index=state_index)
+    raft_log = RaftLog.open(directory, disk=disk, identity=identity, state_index=state_index)
     try:
-        return _describe(journal, identity, directory, state_index)
+        return _describe(raft_log, identity, directory, state_index)
     finally:
-        journal.close()
+        raft_log.close()
 
 
 def make_alone(
@@ -67,20 +67,20 @@ def make_alone(
     was = look(disk, directory, state_index)
     fresh = replace(was.identity, cluster_id=str(new_uuid()))
     replace_file(disk, directory, identities.FILE_NAME, json.dumps(asdict(fresh), indent=1).encode() + b"\n")
-    journal = Journal.open(directory, disk=disk, identity=fresh, state_index=state_index)
+    raft_log = RaftLog.open(directory, disk=disk, identity=fresh, state_index=state_index)
     try:
-        own = journal.membership.get(was.name)
+        own = raft_log.membership.get(was.name)
         assert own is not None
-        term = journal.term + 1
-        journal.save_vote(term, was.name)
+        term = raft_log.term + 1
+        raft_log.save_vote(term, was.name)
         if first:
-            journal.append([Entry(journal.last_index + 1, term, first, DATA)])
-        index = journal.last_index + 1
-        journal.append([Entry(index, term, members.encode(members.initial(own)), MEMBERSHIP)])
-        journal.sync()
-        return was, _describe(journal, fresh, directory, state_index)
+            raft_log.append([Entry(raft_log.last_index + 1, term, first, DATA)])
+        index = raft_log.last_index + 1
+        raft_log.append([Entry(index, term, members.encode(members.initial(own)), MEMBERSHIP)])
+        raft_log.sync()
+        return was, _describe(raft_log, fresh, directory, state_index)
     finally:
-        journal.close()
+        raft_log.close()
 
 
 def _identity(disk: Disk, directory: str) -> Identity:
@@ -91,8 +91,8 @@ def _identity(disk: Disk, directory: str) -> Identity:
     return identity
 
 
-def _describe(journal: Journal, identity: Identity, directory: str, state_index: int) -> Survivor:
-    membership = journal.membership
+def _describe(raft_log: RaftLog, identity: Identity, directory: str, state_index: int) -> Survivor:
+    membership = raft_log.membership
     own = next((member for member in membership.members if member.incarnation == identity.node_id), None)
     if own is None:
         raise Refused(errno.EINVAL, f"{directory} belongs to no member of its cluster: it was never added, or it was removed")
@@ -100,9 +100,9 @@ def _describe(journal: Journal, identity: Identity, directory: str, state_index:
         identity=identity,
         membership=membership,
         name=own.name,
-        term=journal.term,
-        first_index=journal.first_index,
-        last_index=journal.last_index,
-        last_term=journal.last_term,
+        term=raft_log.term,
+        first_index=raft_log.first_index,
+        last_index=raft_log.last_index,
+        last_term=raft_log.last_term,
         state_index=state_index,
     )

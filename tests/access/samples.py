@@ -143,4 +143,4 @@ def other_requests(there: Sample) -> dict[str, Any]:
 
 def state(site: Site) -> dict[bytes, bytes]:
     """All of the state, except for the time and the results of requests."""
-    return {key: value for key, value in site.server.store.snapshot_scan() if key[:1] not in (keys.META, keys.RESULT)}
+    return {key: value for key, value in site.server.store.full_scan() if key[:1] not in (keys.META, keys.RESULT)}

@@ -57,7 +57,7 @@ EXPECTED = {
     "Admin.Finalize": ("", {}),
     "Admin.MarkDigest": ("operator", {}),
     "Admin.Digest": ("operator", {"index": 1, "timeout_ms": 1}),
-    "Admin.SaveSnapshot": ("mirror reader", {}),
+    "Admin.SaveImage": ("mirror reader", {}),
     "Admin.Repair": ("", {}),
     "Activity.Overview": ("operator", {}),
     "Activity.Mounts": ("operator", {}),

@@ -210,12 +210,12 @@ async def test_a_full_disk_is_a_state_that_ends_by_itself_and_loses_nothing(rig:
         await checkpointer.checkpoint_now()
     await rig.clock.tick()
     await until(lambda: rig.disk.attempts == 3)
-    assert (rig.durable, rig.failures, len(list(rig.store.snapshot_scan()))) == ([], [], 11)
+    assert (rig.durable, rig.failures, len(list(rig.store.full_scan()))) == ([], [], 11)
     rig.disk.error = None
     await rig.clock.tick()
     await until(lambda: not checkpointer.full)
     assert (rig.durable, checkpointer.full_reason, rig.store.dirty_keys) == ([2], "", 0)
-    assert len(list(rig.store.snapshot_scan())) == 11
+    assert len(list(rig.store.full_scan())) == 11
     await checkpointer.close()
 
 

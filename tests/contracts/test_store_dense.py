@@ -69,7 +69,7 @@ def test_any_mixture_of_gaps_updates_and_deletions_is_written_exactly(tmp_path: 
                 model.pop(key, None)
             else:
                 model[key] = new
-        assert dict(store.snapshot()) == model
+        assert dict(store.full_scan()) == model
         assert store.index == index
     check_pages(tmp_path / "data.mdb")
     store.close()

@@ -119,7 +119,7 @@ def test_whatever_is_cut_off_the_store_is_whole_or_refused(filled: Path) -> None
         except StoreCorrupt:
             refused += 1
             continue
-        assert sum(1 for _ in store.snapshot()) == 5001
+        assert sum(1 for _ in store.full_scan()) == 5001
         store.write({b"I%06d" % n: b"" for n in range(0, 5000, 7)}, 8, NO_DIGEST)
         store.close()
     assert refused > 30
@@ -147,7 +147,7 @@ def test_a_file_that_only_lacks_pages_without_data_is_opened(filled: Path) -> No
             f.write(struct.pack("<Q", last + 5))
     size = (filled / "data.mdb").stat().st_size
     store = LmdbStore.open(filled)
-    assert sum(1 for _ in store.snapshot()) == 5001
+    assert sum(1 for _ in store.full_scan()) == 5001
     assert (filled / "data.mdb").stat().st_size == store.stat().file_bytes == size + 5 * 4096
     store.close()
 
@@ -207,7 +207,7 @@ def test_a_full_map_loses_nothing_and_growing_it_helps(tmp_path: Path) -> None:
         store.checkpointed()
     assert index > 10
     assert store.index_durable == index - 1
-    assert dict(store.snapshot_scan()) == model
+    assert dict(store.full_scan()) == model
     store.put(b"Inew", b"z")
     store.mark_applied(index + 1)
     with pytest.raises(StoreFull, match="map size"):
@@ -220,7 +220,7 @@ def test_a_full_map_loses_nothing_and_growing_it_helps(tmp_path: Path) -> None:
     assert (store.index_durable, store.dirty_keys) == (index + 1, 0)
     store.close()
     reopened = LayeredStore.open(tmp_path, create=False)
-    assert dict(reopened.snapshot_scan()) == model | {b"Inew": b"z"}
+    assert dict(reopened.full_scan()) == model | {b"Inew": b"z"}
     reopened.close()
 
 
@@ -239,7 +239,7 @@ def test_a_checkpoint_succeeds_after_deletions_in_a_full_store(tmp_path: Path) -
     store.refreeze()
     store.write_frozen()
     store.checkpointed()
-    assert [key for key, _ in store.snapshot_scan()] == [*(b"Ibig%d" % n for n in range(25, 30)), b"Ikept"]
+    assert [key for key, _ in store.full_scan()] == [*(b"Ibig%d" % n for n in range(25, 30)), b"Ikept"]
     store.close()
 
 
@@ -289,7 +289,7 @@ def test_a_full_disk_loses_nothing_and_freed_space_is_used(tmp_path: Path, kind:
                 break
             store.checkpointed()
         assert store.index_durable == index - 1 > 5
-        assert dict(store.snapshot_scan()) == model
+        assert dict(store.full_scan()) == model
         with pytest.raises(StoreFull, match="No space left"):
             store.write_frozen()
         ballast.unlink()
@@ -298,5 +298,5 @@ def test_a_full_disk_loses_nothing_and_freed_space_is_used(tmp_path: Path, kind:
         assert store.index_durable == index
         store.close()
         reopened = LayeredStore.open(disk / "meta", create=False)
-        assert (dict(reopened.snapshot_scan()), reopened.index_applied) == (model, index)
+        assert (dict(reopened.full_scan()), reopened.index_applied) == (model, index)
         reopened.close()

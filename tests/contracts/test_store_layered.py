@@ -58,7 +58,7 @@ class LayeredMachine(RuleBasedStateMachine):
 
     @initialize()
     def nothing_yet(self) -> None:
-        assert list(self._store.snapshot_scan()) == []
+        assert list(self._store.full_scan()) == []
 
     @rule(
         puts=st.dictionaries(KEYS, st.binary(max_size=12) | st.just(b"big" * 2000), max_size=6),
@@ -147,7 +147,7 @@ class LayeredMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_whole_is_the_model(self) -> None:
-        assert list(self._store.snapshot_scan()) == sorted(self._model.items())
+        assert list(self._store.full_scan()) == sorted(self._model.items())
         assert self._store.index_durable <= self._store.index_applied == self._index
 
     def teardown(self) -> None:
@@ -304,7 +304,7 @@ def test_a_copy_is_a_store_of_its_own(tmp_path: Path) -> None:
     store.copy(tmp_path / "two")
     twin = LayeredStore.open(tmp_path / "two", create=False)
     assert twin.index_applied == 12
-    assert len(list(twin.snapshot_scan())) == 3000
+    assert len(list(twin.full_scan())) == 3000
     assert twin.stat().entries == store.stat().entries == 3000
     twin.close()
     store.close()
@@ -375,7 +375,7 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
         store = LayeredStore.open(tmp_path, create=False)
         index = store.index_applied
         assert index >= max(reported, default=0), f"round {round_}: a finished checkpoint is missing"
-        assert dict(store.snapshot_scan()) == expected.at(index), f"round {round_}: index {index}"
+        assert dict(store.full_scan()) == expected.at(index), f"round {round_}: index {index}"
         store.close()
     assert expected.index > 100
 
@@ -392,14 +392,14 @@ def test_written_anew_it_is_the_same_and_takes_no_more_than_it_needs(tmp_path: P
     checkpoint(store)
     store.put(b"not on disk yet", b"x")
     store.mark_applied(3)
-    before, digest, size = dict(store.snapshot_scan()), store.digest, (tmp_path / "data.mdb").stat().st_size
+    before, digest, size = dict(store.full_scan()), store.digest, (tmp_path / "data.mdb").stat().st_size
     store.write_anew()
-    assert (dict(store.snapshot_scan()), store.digest, store.index_durable) == (before, digest, 3)
+    assert (dict(store.full_scan()), store.digest, store.index_durable) == (before, digest, 3)
     assert (tmp_path / "data.mdb").stat().st_size < size / 4
     store.put(b"I", b"later")
     store.mark_applied(4)
     checkpoint(store)
     store.close()
     again = LayeredStore.open(tmp_path, create=False)
-    assert dict(again.snapshot_scan()) == before | {b"I": b"later"}
+    assert dict(again.full_scan()) == before | {b"I": b"later"}
     again.close()

@@ -74,7 +74,7 @@ def test_everything_of_the_old_state_is_gone_in_every_layer(old: LayeredStore) -
     put(b"Ihot", b"1")
     old.mark_applied(7)
     bring(old, NEW)
-    assert dict(old.snapshot_scan()) == NEW
+    assert dict(old.full_scan()) == NEW
     assert (old.index_applied, old.index_durable, old.digest) == (NEW_INDEX, NEW_INDEX, NEW_DIGEST)
     assert (old.is_clean, old.is_frozen, old.dirty_keys, old.stat().entries) == (True, False, 0, len(NEW))
     put(b"Ihot", b"2")
@@ -91,7 +91,7 @@ def test_a_state_can_be_replaced_again_and_again(old: LayeredStore) -> None:
         old.put(b"Ix", b"%d" % seed)
         old.mark_applied(NEW_INDEX + seed)
         old.checkpoint()
-    assert dict(old.snapshot_scan()) == state(3, 500) | {b"Ix": b"3"}
+    assert dict(old.full_scan()) == state(3, 500) | {b"Ix": b"3"}
 
 
 def test_large_values_and_many_pages(old: LayeredStore, tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_large_values_and_many_pages(old: LayeredStore, tmp_path: Path) -> None:
     bring(old, big)
     old.close()
     again = LmdbStore.open(tmp_path / "state", verify=True)
-    assert dict(again.snapshot()) == big
+    assert dict(again.full_scan()) == big
     again.close()
 
 
@@ -126,7 +126,7 @@ def test_the_order_of_moves_is_enforced(old: LayeredStore) -> None:
         old.adopt(MemoryStore().receive(NEW_INDEX + 2, NEW_DIGEST))
     with pytest.raises(TypeError):
         MemoryStore().adopt(old.receive(NEW_INDEX + 2, NEW_DIGEST))
-    assert dict(old.snapshot_scan()) == OLD
+    assert dict(old.full_scan()) == OLD
 
 
 def test_a_second_server_is_refused_before_during_and_after(old: LayeredStore, tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(o
     script = (
         "import sys; from pathlib import Path; from keelfs.metaserver.store.lmdb_store import LmdbStore\n"
         "store = LmdbStore.open(Path(sys.argv[1]), readonly=True); print(store.index, flush=True); sys.stdin.readline()\n"
-        "print(sum(1 for _ in store.snapshot()), store.index)"
+        "print(sum(1 for _ in store.full_scan()), store.index)"
     )
     for index in range(6, 10):
         old.put(b"Imore", b"%d" % index)
@@ -167,10 +167,10 @@ def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(o
         output, _ = reader.communicate("\n")
     assert output == f"{len(OLD) + 1} 9\n"
     expected = NEW | {b"I%06d" % index: b"x" for index in range(NEW_INDEX + 1, NEW_INDEX + 6)}
-    assert dict(old.snapshot_scan()) == expected
+    assert dict(old.full_scan()) == expected
     old.close()
     again = LmdbStore.open(tmp_path / "state", verify=True)
-    assert (dict(again.snapshot()), again.index) == (expected, NEW_INDEX + 5)
+    assert (dict(again.full_scan()), again.index) == (expected, NEW_INDEX + 5)
     again.close()
 
 
@@ -241,7 +241,7 @@ def test_killed_at_any_step_the_old_state_is_there_or_the_new(old: LayeredStore,
             store = LayeredStore.open(directory, create=False)
             is_new = store.index_applied == NEW_INDEX
             expected = (NEW, NEW_INDEX, NEW_DIGEST) if is_new else (OLD, 5, store.digest)
-            assert (dict(store.snapshot_scan()), store.index_applied, store.digest) == expected, (steps[kill_at - 1], when)
+            assert (dict(store.full_scan()), store.index_applied, store.digest) == expected, (steps[kill_at - 1], when)
             assert is_new == (kill_at > renamed + 1 or (kill_at == renamed + 1 and when == "after"))
             assert not (directory / "data.mdb.incoming").exists()
             seen["new" if is_new else "old"] += 1
@@ -282,12 +282,12 @@ def test_an_error_before_the_rename_leaves_the_old_state_at_work(
             old.adopt(incoming)
     incoming.discard()
     assert not incoming.path.exists()
-    assert (dict(old.snapshot_scan()), old.index_applied) == (OLD, 5)
+    assert (dict(old.full_scan()), old.index_applied) == (OLD, 5)
     old.put(b"Igoes on", b"1")
     old.mark_applied(6)
     old.checkpoint()
     bring(old, NEW)
-    assert dict(old.snapshot_scan()) == NEW
+    assert dict(old.full_scan()) == NEW
 
 
 def test_a_full_map_or_disk_leaves_the_old_state_and_no_file(tmp_path: Path) -> None:
@@ -296,7 +296,7 @@ def test_a_full_map_or_disk_leaves_the_old_state_and_no_file(tmp_path: Path) -> 
     store.checkpoint()
     with pytest.raises(StoreFull):
         bring(store, {b"I%06d" % n: bytes(500) for n in range(5000)})
-    assert (dict(store.snapshot_scan()), store.index_applied) == ({b"Ia": b"1"}, 5)
+    assert (dict(store.full_scan()), store.index_applied) == ({b"Ia": b"1"}, 5)
     assert sorted(path.name for path in (tmp_path / "state").iterdir()) == ["data.mdb", "keelfs.lock", "lock.mdb"]
     store.close()
 
@@ -317,9 +317,9 @@ def test_a_real_full_disk_leaves_the_old_state_and_the_space(tmp_path: Path) -> 
         with pytest.raises(StoreFull):
             bring(store, {b"I%06d" % n: bytes(900) for n in range(12_000)})
         assert os.statvfs(point).f_bavail == free
-        assert (dict(store.snapshot_scan()), store.index_applied) == (OLD, 5)
+        assert (dict(store.full_scan()), store.index_applied) == (OLD, 5)
         bring(store, NEW)
-        assert dict(store.snapshot_scan()) == NEW
+        assert dict(store.full_scan()) == NEW
         store.close()
     finally:
         subprocess.run(["umount", "-l", str(point)], check=True)

@@ -96,7 +96,7 @@ def inode(number: int, tail: bytes = b"") -> bytes:
 def test_undone_writes_leave_no_trace(world: World) -> None:
     world.fill(inode(1), inode(2), inode(3))
     world.fill(inode(2))
-    before = dict(world.store.snapshot_scan())
+    before = dict(world.store.full_scan())
     for value in (b"x", b"longer"):
         world.store.put(inode(1), value)
         world.store.put(inode(4), value)
@@ -105,7 +105,7 @@ def test_undone_writes_leave_no_trace(world: World) -> None:
     world.store.delete(inode(3))
     world.store.delete(inode(5))
     world.store.take_back()
-    assert dict(world.store.snapshot_scan()) == before
+    assert dict(world.store.full_scan()) == before
     assert world.keys(b"I") == [inode(1), inode(2), inode(3)]
     world.store.skip(world.store.index_applied)  # nothing is left of the entry
     world.fill(inode(4))
@@ -189,17 +189,17 @@ def test_an_impossible_prefix_is_refused(world: World, prefix: bytes) -> None:
         world.store.scan(prefix)
 
 
-def test_the_snapshot_is_everything_in_order_and_stays_as_it_was(world: World) -> None:
+def test_the_image_is_everything_in_order_and_stays_as_it_was(world: World) -> None:
     world.fill(b"\x01", inode(1), inode(2, b"x"))
     world.fill(b"Z", inode(3), b"\xff" * 20)
     world.remove(inode(1))
     expected = sorted([b"\x01", inode(2, b"x"), b"Z", inode(3), b"\xff" * 20])
-    snapshot = world.store.snapshot_scan()
-    first = next(snapshot)
+    image = world.store.full_scan()
+    first = next(image)
     world.remove(inode(3), b"Z")
     world.fill(inode(9))
-    assert [first[0], *(key for key, _ in snapshot)] == expected
-    assert inode(9) in dict(world.store.snapshot_scan())
+    assert [first[0], *(key for key, _ in image)] == expected
+    assert inode(9) in dict(world.store.full_scan())
 
 
 def test_the_applied_index_only_rises(world: World) -> None:

@@ -41,7 +41,7 @@ class Source:
         self.store.mark_applied(self.index)
         previous = self.records[-1].entry.index if self.records else 0
         self.records.append(MirrorRecord(previous, self.store.digest, b"", entry))
-        self.states[self.index] = dict(self.store.snapshot_scan())
+        self.states[self.index] = dict(self.store.full_scan())
         return result
 
 
@@ -69,7 +69,7 @@ class Copy:
         return found
 
     def state(self) -> dict[bytes, bytes]:
-        return {key: value for key, value in self.store.snapshot_scan() if key != keys.MIRROR}
+        return {key: value for key, value in self.store.full_scan() if key != keys.MIRROR}
 
 
 def change(source: Source, kind: int, one: int, other: int, skipped: int) -> None:

@@ -38,7 +38,7 @@ class Site:
         return results
 
     def copy(self, source: Site) -> None:
-        for key, value in source.store.snapshot_scan():
+        for key, value in source.store.full_scan():
             self.store.put(key, value)
         last = source.records[-1]
         at = mirror.Mirror(last.entry.index, last.digest, last.entry.now_ns, source.name, f"{source.name}:1")
@@ -46,7 +46,7 @@ class Site:
         self.store.mark_applied(500)
 
     def state(self) -> dict[bytes, bytes]:
-        return {key: value for key, value in self.store.snapshot_scan() if key != keys.MIRROR}
+        return {key: value for key, value in self.store.full_scan() if key != keys.MIRROR}
 
     @property
     def volumes(self) -> set[str]:

@@ -122,7 +122,7 @@ def test_another_mirror_can_follow_the_new_owner_exactly_if_it_has_the_same(chan
     owner, other = Copy(source, source.records[1]), Copy(source, source.records[0])
     owner.take(*source.records[2:until])
     other.take(*source.records[1 : until + ahead])
-    before, at = dict(other.store.snapshot_scan()), other.at
+    before, at = dict(other.store.full_scan()), other.at
     record = own(owner, e.EndMirror("owner", "host:1", owner.at.index, owner.at.digest), 0)
     [result] = other.take(e.TurnMirror("owner", "new:1", record.digest, b"", record.entry))
     turn = succession.taken_over(owner.store)
@@ -136,15 +136,15 @@ def test_another_mirror_can_follow_the_new_owner_exactly_if_it_has_the_same(chan
     if ahead:
         assert result.errno == errno.ESTALE
         assert f"index {at.index}," in result.detail
-        assert dict(other.store.snapshot_scan()) == before
+        assert dict(other.store.full_scan()) == before
         return
     assert not result.errno
-    assert other.state() == dict(owner.store.snapshot_scan())
+    assert other.state() == dict(owner.store.full_scan())
     for number in range(writes):
         record = own(owner, e.CreateVolume(f"v{number}", "{}", 0, 0, 0o755), record.entry.index)
         [result] = other.take(record)
         assert (result.errno, other.at.halted) == (0, "")
-        assert other.state() == dict(owner.store.snapshot_scan())
+        assert other.state() == dict(owner.store.full_scan())
 
 
 def test_versions_never_run_backwards_over_promotions() -> None:

@@ -70,7 +70,7 @@ class Source:
         results = machine.apply(self.store, entry)
         self.store.mark_applied(index)
         self.records.append(MirrorRecord(index - 1, self.store.digest, b"logged", entry, counters))
-        self.states.append(dict(self.store.snapshot_scan()))
+        self.states.append(dict(self.store.full_scan()))
         return results
 
     def place(self, number: int, path: int) -> Ino:
@@ -154,7 +154,7 @@ class Copy:
         return results
 
     def state(self) -> State:
-        return {key: value for key, value in self.store.snapshot_scan() if key != keys.MIRROR}
+        return {key: value for key, value in self.store.full_scan() if key != keys.MIRROR}
 
 
 def part(state: State, chosen: tuple[int, ...]) -> State:
@@ -164,7 +164,7 @@ def part(state: State, chosen: tuple[int, ...]) -> State:
         store.put(key, value)
     for _ in volumes.keep_only(store, chosen):
         pass
-    return dict(store.snapshot_scan())
+    return dict(store.full_scan())
 
 
 def without_counters(state: State) -> State:

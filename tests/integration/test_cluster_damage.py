@@ -175,10 +175,10 @@ def test_the_last_entry_is_missed_by_the_state_that_holds_it(damaged: Cluster) -
     cluster.same_state()
 
 
-# -- snapshots ---------------------------------------------------------------------------------------------------------------
+# -- images ---------------------------------------------------------------------------------------------------------------
 
 
-def need_a_snapshot(cluster: Cluster, name: str) -> None:
+def need_an_image(cluster: Cluster, name: str) -> None:
     """n3 is stopped; what happens now is more than the logs of the others keep."""
     bench.run(bench.add_bulk(cluster, name.encode(), 256, os.urandom(60 << 10)))
     last = bench.index_of(cluster, cluster.leader())
@@ -188,8 +188,8 @@ def need_a_snapshot(cluster: Cluster, name: str) -> None:
 
 
 def in_the_middle(cluster: Cluster) -> Path:
-    """n3 runs in steps until a part of the snapshot is there, and is frozen then; the part."""
-    folder = cluster.data("n3") / "snapshots"
+    """n3 runs in steps until a part of the state image is there, and is frozen then; the part."""
+    folder = cluster.data("n3") / "images"
     found: list[Path] = []
 
     def step() -> bool:
@@ -204,15 +204,15 @@ def in_the_middle(cluster: Cluster) -> Path:
             found[:] = [Path(entry.path) for entry in entries if entry.name.endswith(".part")]
         return bool(found) and found[0].stat().st_size >= 3 << 20
 
-    wait_for(step, "a part of a snapshot")
+    wait_for(step, "a part of a state image")
     return found[0]
 
 
-def test_a_flipped_bit_in_what_came_of_a_snapshot_is_found_and_it_is_taken_again(damaged: Cluster) -> None:
+def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
     with Worker(cluster, "part") as worker:
-        need_a_snapshot(cluster, "bulk")
+        need_an_image(cluster, "bulk")
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
         part = in_the_middle(cluster)
@@ -220,25 +220,25 @@ def test_a_flipped_bit_in_what_came_of_a_snapshot_is_found_and_it_is_taken_again
         cluster.kill("n3")
         assert part.exists()
         cluster.nodes["n3"].start()
-        log.says(r"a snapshot was not installed: .*the chunk is damaged at byte")
+        log.says(r"a state image was not installed: .*the chunk is damaged at byte")
         worker.goes_on()
         cluster.healthy()
 
 
-def test_a_snapshot_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Cluster) -> None:
+def test_an_image_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
-    with Worker(cluster, "bad snapshot") as worker:
-        need_a_snapshot(cluster, "bulk at the leader")
+    with Worker(cluster, "bad state image") as worker:
+        need_an_image(cluster, "bulk at the leader")
         leader = cluster.leader()
         log, follower = Log(cluster, leader), Log(cluster, "n3")
         cluster.nodes["n3"].start()
         in_the_middle(cluster)
-        (snapshot,) = (cluster.data(leader) / "snapshots").glob("*.snapshot")
-        flip(snapshot, snapshot.stat().st_size - (1 << 20))
+        (image,) = (cluster.data(leader) / "images").glob("*.image")
+        flip(image, image.stat().st_size - (1 << 20))
         cluster.thaw("n3")
-        follower.says("a snapshot was not installed")
-        log.says("a snapshot on the disk is damaged; another one is created: .*the chunk is damaged at byte")
+        follower.says("a state image was not installed")
+        log.says("a state image on the disk is damaged; another one is created: .*the chunk is damaged at byte")
         worker.goes_on()
         cluster.healthy()
 
@@ -279,7 +279,7 @@ def test_the_cluster_finds_it_by_itself_and_the_node_stops_for_good(damaged: Clu
     cluster = damaged
     before = {name: process.arguments for name, process in cluster.nodes.items()}
     with Worker(cluster, "self") as worker:
-        for name in ("n1", "n2"):  # they keep their logs, because a snapshot would repair n3
+        for name in ("n1", "n2"):  # they keep their logs, because a state image would repair n3
             cluster.nodes[name].stop()
             cluster.nodes[name].arguments = [*before[name], "--verify-interval", "1s", "--log-retain", str(1 << 30)]
             cluster.nodes[name].start()

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from jepsen.checkers import trees
 from jepsen.checkers.trees import LOOK, SYNC
 from jepsen.history import FAIL, INFO, OK, Operation
-from jepsen.workloads.crash_order import snapshot
+from jepsen.workloads.crash_order import contents_of
 from jepsen.workloads.trees import Place, Program, mounts
 from jepsen.workloads.workload import Hands
 
@@ -133,7 +133,7 @@ def test_a_change_that_arrives_during_a_look_does_not_tear_it(tmp_path: Path, mo
         return b""
 
     monkeypatch.setattr(os, "getxattr", rename_meanwhile)
-    names, entries = snapshot(place)
+    names, entries = contents_of(place)
     assert names == sorted(entries) == ["", "b"]
 
 

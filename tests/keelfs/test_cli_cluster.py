@@ -124,7 +124,7 @@ def test_a_lost_disk_is_replaced(well: LocalCluster) -> None:
     assert new["incarnation"] != lost["incarnation"]
 
 
-def test_a_snapshot_is_saved_and_restored(well: LocalCluster) -> None:
+def test_an_image_is_saved_and_restored(well: LocalCluster) -> None:
     (well.mountpoint / "kept").write_text("small files live in the metadata")
     file, data = well.home / "backup", well.home / "restored"
     saved = well.json("cluster", "snapshot", "save", file)

@@ -13,22 +13,22 @@ from keelfs.base.errors import ClientError
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.consensus.membership import Membership, encode, initial
+from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MEMBERSHIP, Entry
 from keelfs.raft.offline import quarantine
-from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles
 
 N1 = complete(name="n1", listen="127.0.0.1:7420")
 
 
-def journal_of(directory: Path) -> Journal:
+def raft_log_of(directory: Path) -> RaftLog:
     identity = load_identity(RealDisk(), str(directory))
     assert identity is not None
-    return Journal.open(directory, identity=identity, state_index=node_directory.state_index(directory))
+    return RaftLog.open(directory, identity=identity, state_index=node_directory.state_index(directory))
 
 
 def test_an_empty_directory_is_founded(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_forgetting_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-# --- snapshots
+# --- state images
 
 
 PAIRS = [(b"Ia", b"1"), (b"Ib", b"2" * 1000)]
@@ -96,10 +96,10 @@ MEMBERS = initial(N1.member("00000000-0000-0000-0000-000000000001"))
 
 
 @pytest.fixture
-def snapshot(tmp_path: Path) -> Path:
+def image(tmp_path: Path) -> Path:
     """A file with two keys, as of index 7 of term 3."""
-    path = tmp_path / "file.snapshot"
-    header = SnapshotHeader("11111111-1111-1111-1111-111111111111", 7, 3, MEMBERS, bytes(16), "test", 0)
+    path = tmp_path / "file.image"
+    header = ImageHeader("11111111-1111-1111-1111-111111111111", 7, 3, MEMBERS, bytes(16), "test", 0)
     write(RealDisk(), str(path), header, state_stream.encode(PAIRS))
     return path
 
@@ -107,60 +107,60 @@ def snapshot(tmp_path: Path) -> Path:
 def state_of(directory: Path) -> tuple[int, list[tuple[bytes, bytes]]]:
     store = LmdbStore.open(directory / "state", create=False, readonly=True)
     try:
-        return store.index, [(key, value) for key, value in store.snapshot() if key[0]]
+        return store.index, [(key, value) for key, value in store.full_scan() if key[0]]
     finally:
         store.close()
 
 
-def test_a_snapshot_is_restored_into_a_new_cluster(tmp_path: Path, snapshot: Path) -> None:
+def test_an_image_is_restored_into_a_new_cluster(tmp_path: Path, image: Path) -> None:
     read: list[int] = []
-    node_directory.restore(snapshot, tmp_path / "d", N1, read.append)
+    node_directory.restore(image, tmp_path / "d", N1, read.append)
     assert sum(read) > 1000
     assert state_of(tmp_path / "d") == (7, PAIRS)
-    journal = journal_of(tmp_path / "d")
-    assert (journal.last_index, journal.last_term) == (9, 4)  # skipped numbers, and the members
-    assert journal.membership.voters == {"n1"}
-    journal.close()
+    raft_log = raft_log_of(tmp_path / "d")
+    assert (raft_log.last_index, raft_log.last_term) == (9, 4)  # skipped numbers, and the members
+    assert raft_log.membership.voters == {"n1"}
+    raft_log.close()
     identity = load_identity(RealDisk(), str(tmp_path / "d"))
     assert identity is not None
     assert identity.cluster_id != "11111111-1111-1111-1111-111111111111"
     assert not (tmp_path / "d" / node_directory.UNFINISHED_NAME).exists()
 
 
-def test_it_is_restored_into_an_empty_directory_only(tmp_path: Path, snapshot: Path) -> None:
+def test_it_is_restored_into_an_empty_directory_only(tmp_path: Path, image: Path) -> None:
     (tmp_path / "d").mkdir()
     (tmp_path / "d" / "something").touch()
     with pytest.raises(ClientError, match="not empty"):
-        node_directory.restore(snapshot, tmp_path / "d", N1)
+        node_directory.restore(image, tmp_path / "d", N1)
     assert [path.name for path in (tmp_path / "d").iterdir()] == ["something"]
     (tmp_path / "d" / "something").rename(tmp_path / "d" / "lost+found")  # the root of a file system
-    node_directory.restore(snapshot, tmp_path / "d", N1)
+    node_directory.restore(image, tmp_path / "d", N1)
     with pytest.raises(ClientError, match="already"):
-        node_directory.restore(snapshot, tmp_path / "d", N1)
+        node_directory.restore(image, tmp_path / "d", N1)
 
 
 @pytest.mark.parametrize("where", [10, 60, 700, -20])
-def test_a_damaged_snapshot_is_not_restored(tmp_path: Path, snapshot: Path, where: int) -> None:
-    data = bytearray(snapshot.read_bytes())
+def test_a_damaged_image_is_not_restored(tmp_path: Path, image: Path, where: int) -> None:
+    data = bytearray(image.read_bytes())
     whole = bytes(data)
     data[where] ^= 1
-    snapshot.write_bytes(data)
+    image.write_bytes(data)
     with pytest.raises(ClientError, match="damaged"):
-        node_directory.restore(snapshot, tmp_path / "d", N1)
+        node_directory.restore(image, tmp_path / "d", N1)
     assert not node_directory.is_node(tmp_path / "d")
-    snapshot.write_bytes(whole)
-    node_directory.restore(snapshot, tmp_path / "d", N1)  # the same directory, with a good copy
+    image.write_bytes(whole)
+    node_directory.restore(image, tmp_path / "d", N1)  # the same directory, with a good copy
     assert state_of(tmp_path / "d") == (7, PAIRS)
 
 
-def test_a_snapshot_that_is_cut_short_is_not_restored(tmp_path: Path, snapshot: Path) -> None:
-    snapshot.write_bytes(snapshot.read_bytes()[:-40])
+def test_an_image_that_is_cut_short_is_not_restored(tmp_path: Path, image: Path) -> None:
+    image.write_bytes(image.read_bytes()[:-40])
     with pytest.raises(ClientError, match="damaged"):
-        node_directory.restore(snapshot, tmp_path / "d", N1)
+        node_directory.restore(image, tmp_path / "d", N1)
     assert not node_directory.is_node(tmp_path / "d")
 
 
-def test_a_restore_that_was_killed_is_done_again(tmp_path: Path, snapshot: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restore_that_was_killed_is_done_again(tmp_path: Path, image: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Killed(BaseException):
         pass
 
@@ -170,11 +170,11 @@ def test_a_restore_that_was_killed_is_done_again(tmp_path: Path, snapshot: Path,
     for at_state in (killed, lambda size: None):  # while it writes the state, then before it writes the log
         monkeypatch.setattr(node_directory, "found_cluster", killed)
         with pytest.raises(Killed):
-            node_directory.restore(snapshot, tmp_path / "d", N1, advance=at_state)
+            node_directory.restore(image, tmp_path / "d", N1, advance=at_state)
         assert (tmp_path / "d" / node_directory.UNFINISHED_NAME).exists()
         assert not node_directory.is_node(tmp_path / "d")
     monkeypatch.undo()
-    node_directory.restore(snapshot, tmp_path / "d", N1)
+    node_directory.restore(image, tmp_path / "d", N1)
     assert state_of(tmp_path / "d") == (7, PAIRS)
 
 
@@ -192,15 +192,15 @@ def survivor(directory: Path, entries: int) -> None:
     node_directory.join(directory, complete(name="n2", listen="127.0.0.1:200"), "11111111-1111-1111-1111-111111111111")
     identity = load_identity(RealDisk(), str(directory))
     assert identity is not None
-    journal = journal_of(directory)
+    raft_log = raft_log_of(directory)
     own = complete(name="n2", listen="127.0.0.1:200").member(identity.node_id)
     other = complete(name="n1", listen="127.0.0.1:100").member("00000000-0000-0000-0000-000000000001")
     third = complete(name="n3", listen="127.0.0.1:300").member("00000000-0000-0000-0000-000000000003")
-    journal.save_vote(5, "n1")
-    journal.append([Entry(1, 4, encode(Membership((other, own, third))), MEMBERSHIP)])
-    journal.append([Entry(index, 5, b"x") for index in range(2, entries + 1)])
-    journal.sync()
-    journal.close()
+    raft_log.save_vote(5, "n1")
+    raft_log.append([Entry(1, 4, encode(Membership((other, own, third))), MEMBERSHIP)])
+    raft_log.append([Entry(index, 5, b"x") for index in range(2, entries + 1)])
+    raft_log.sync()
+    raft_log.close()
 
 
 def test_looking_says_what_a_survivor_has(tmp_path: Path) -> None:
@@ -219,11 +219,11 @@ def test_a_survivor_goes_on_alone_under_another_cluster_id(tmp_path: Path) -> No
     assert now.membership.voters == {"n2"}
     assert was.identity.cluster_id != now.identity.cluster_id
     assert was.identity.node_id == now.identity.node_id
-    journal = journal_of(tmp_path)
-    assert (journal.term, journal.voted_for) == (6, "n2")
-    assert [entry.payload for entry in journal.entries(2, 1 << 20, 9)] == [b"x"] * 8
-    assert journal.membership == Membership(now.membership.members, 11)
-    journal.close()
+    raft_log = raft_log_of(tmp_path)
+    assert (raft_log.term, raft_log.voted_for) == (6, "n2")
+    assert [entry.payload for entry in raft_log.entries(2, 1 << 20, 9)] == [b"x"] * 8
+    assert raft_log.membership == Membership(now.membership.members, 11)
+    raft_log.close()
 
 
 @pytest.mark.parametrize("step", ["after the identity", "after the vote"])
@@ -239,7 +239,7 @@ def test_a_crash_in_between_leaves_what_the_same_again_completes(
         raise Killed
 
     with monkeypatch.context() as patch:
-        patch.setattr(Journal, "save_vote" if step == "after the identity" else "append", killed)
+        patch.setattr(RaftLog, "save_vote" if step == "after the identity" else "append", killed)
         with pytest.raises(Killed):
             node_directory.go_alone(tmp_path)
     assert node_directory.survivor_of(tmp_path).membership.voters == {"n1", "n2", "n3"}  # it elects nobody

@@ -12,10 +12,10 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.entry import ROOT
 from keelfs.metaserver.store import state_stream
-from keelfs.protos.admin_pb2 import SnapshotPiece
+from keelfs.protos.admin_pb2 import ImagePiece
 from keelfs.raft.consensus.membership import Member, initial
+from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
 from tests.core.core_world import World
 
 UUID = "00000000-0000-0000-0000-000000000001"
@@ -25,12 +25,12 @@ class Node:
     """What the check asks of an AdminClient."""
 
     def __init__(self, world: World, path: Path) -> None:
-        header = SnapshotHeader(UUID, world.index, 1, initial(Member("n1", UUID, "h:3", "h:1", "h:2")), bytes(16), "test", 0)
+        header = ImageHeader(UUID, world.index, 1, initial(Member("n1", UUID, "h:3", "h:1", "h:2")), bytes(16), "test", 0)
         write(RealDisk(), str(path), header, state_stream.encode(iter(sorted(world.txn.data.items()))))
         self._data = path.read_bytes()
 
-    def save_snapshot(self) -> Iterator[SnapshotPiece]:
-        yield SnapshotPiece(index=1, size=len(self._data), data=self._data)
+    def save_image(self) -> Iterator[ImagePiece]:
+        yield ImagePiece(index=1, size=len(self._data), data=self._data)
 
 
 @pytest.fixture

@@ -189,8 +189,8 @@ class FakeReplicator:
         last = len(self.log.entries)
         return {name: PeerProgress(True, last) for name in self.log.nodes if name != self.name}
 
-    async def save_snapshot(self):
-        raise Refused(16, "no snapshots here")
+    async def save_image(self):
+        raise Refused(16, "no state images here")
 
 
 class FakeCluster:

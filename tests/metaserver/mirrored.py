@@ -29,7 +29,7 @@ def copied(source, directory, *volumes, address=""):
     state = source.server.store
     store = LayeredStore.open(directory / "state")
     incoming = store.receive(state.index_applied, state.digest)
-    incoming.add(list(state.snapshot_scan()))
+    incoming.add(list(state.full_scan()))
     incoming.finish()
     store.adopt(incoming)
     at = mirror.find(store)
@@ -60,7 +60,7 @@ async def sites(tmp_path, *names, **config):
 
 def state_of(harness):
     """The whole state, without the mirror's own key."""
-    return {key: value for key, value in harness.server.store.snapshot_scan() if key != keys.MIRROR}
+    return {key: value for key, value in harness.server.store.full_scan() if key != keys.MIRROR}
 
 
 def caught_up(copy, source):

@@ -1,5 +1,5 @@
 """The changelog of a node is compared with a list of the applied entries. Through checkpoints, power losses, full disks,
-installed snapshots and trims, a reader gets exactly what follows its position, or the first index that is kept."""
+installed state images and trims, a reader gets exactly what follows its position, or the first index that is kept."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class ChangelogMachine(RuleBasedStateMachine):
         node.restart(node.disk.rebooted(self.random) if power else node.disk.killed())
 
     @rule()
-    def install_a_snapshot(self) -> None:
+    def install_an_image(self) -> None:
         """Of a state that is further than this node."""
         node = self.node
         digest = self.random.randbytes(16)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
-from keelfs.admin.node import cluster_view, node_directory, snapshot_download
+from keelfs.admin.node import cluster_view, image_download, node_directory
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.volume import store_owner
@@ -71,7 +71,7 @@ async def original(home: Path, **config: Any) -> AsyncIterator[Harness]:
 
 
 async def save(site: Harness, file: Path) -> None:
-    await ask(site, lambda client: snapshot_download.download(client.save_snapshot(), file))
+    await ask(site, lambda client: image_download.download(client.save_image(), file))
 
 
 @asynccontextmanager
@@ -101,7 +101,7 @@ def require_distinct(*used: tuple[int, int, int]) -> None:
     assert len(set(inodes)) == len(set(sessions)) == len(used)
 
 
-async def test_restores_of_one_snapshot_and_a_recovery_share_no_number(tmp_path: Path) -> None:
+async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Path) -> None:
     async with original(tmp_path) as site:
         await site.peer()
         await save(site, tmp_path / "monday")

@@ -28,7 +28,7 @@ def part(harness, *chosen):
         if key[:1] != keys.COUNTER:
             store.put(key, value)
     list(volumes.keep_only(store, chosen))
-    return dict(store.snapshot_scan())
+    return dict(store.full_scan())
 
 
 async def part_equal(source, copy, *chosen):

@@ -74,7 +74,7 @@ class Cluster:
             store.mark_applied(index)
 
     def state(self) -> dict[bytes, bytes]:
-        states = [dict(store.snapshot_scan()) for store in self.stores]
+        states = [dict(store.full_scan()) for store in self.stores]
         assert states[0] == states[1]
         return states[0]
 
@@ -243,7 +243,7 @@ def test_a_mirror_writes_the_same(cluster: Cluster, monkeypatch: pytest.MonkeyPa
     at = mirror.find(copy)
     assert at is not None
     assert (at.halted, at.digest) == ("", cluster.stores[0].digest)
-    assert {key: value for key, value in copy.snapshot_scan() if key != keys.MIRROR} == cluster.state()
+    assert {key: value for key, value in copy.full_scan() if key != keys.MIRROR} == cluster.state()
 
 
 def test_waivers_are_kept_in_the_nodes_directory(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ from stream_peer import serving
 from test_server_admin import refused
 
 from keelfs.protos import admin_pb2
+from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.snapshot.snapshot_file import SnapshotReader
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -141,37 +141,37 @@ async def test_a_single_node_shows_itself_and_has_no_members_to_change(tmp_path)
         assert (digest.index, len(digest.chain)) == (index, 16)
 
 
-async def test_a_single_node_gives_a_snapshot_that_can_be_read(tmp_path):
+async def test_a_single_node_gives_an_image_that_can_be_read(tmp_path):
     async with serving(tmp_path / "data") as harness, harness.admin_stub() as stub:
-        pieces = [piece async for piece in stub.SaveSnapshot(admin_pb2.SaveSnapshotRequest())]
+        pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest())]
         applied = (await stub.Status(admin_pb2.StatusRequest())).index_applied
-        assert not list((tmp_path / "data").glob("snapshots/*"))
+        assert not list((tmp_path / "data").glob("images/*"))
     data = b"".join(piece.data for piece in pieces)
     assert {piece.size for piece in pieces} == {len(data)}
     assert {piece.index for piece in pieces} == {applied}
     file = tmp_path / "saved"
     file.write_bytes(data)
-    with SnapshotReader(RealDisk(), str(file)) as reader:
+    with ImageReader(RealDisk(), str(file)) as reader:
         assert reader.header.index == applied
         assert sum(map(len, reader.chunks())) > 0
 
 
-async def test_one_snapshot_is_saved_at_a_time_until_its_caller_leaves(tmp_path):
+async def test_one_image_is_saved_at_a_time_until_its_caller_leaves(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n1"].admin_stub() as stub:
         saving = asyncio.Event()
 
-        async def save_snapshot():
+        async def save_image():
             saving.set()
             await asyncio.get_running_loop().create_future()
 
         async def is_free():
-            return (await refused(stub.SaveSnapshot(admin_pb2.SaveSnapshotRequest()).read()))[1] != "busy"
+            return (await refused(stub.SaveImage(admin_pb2.SaveImageRequest()).read()))[1] != "busy"
 
         node = nodes.node("n1")
-        refuse, node.save_snapshot = node.save_snapshot, save_snapshot
-        first = stub.SaveSnapshot(admin_pb2.SaveSnapshotRequest())
+        refuse, node.save_image = node.save_image, save_image
+        first = stub.SaveImage(admin_pb2.SaveImageRequest())
         await saving.wait()
         assert not await is_free()
-        node.save_snapshot = refuse
+        node.save_image = refuse
         first.cancel()
         await until(is_free)

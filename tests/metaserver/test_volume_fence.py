@@ -105,7 +105,7 @@ def test_the_tables_know_every_operation() -> None:
 
 def state_of(harness: Harness, volume: int) -> dict[bytes, bytes]:
     store = harness.server.store
-    return {key: value for key, value in store.snapshot_scan() if volumes.of_key(store, key, value) == volume}
+    return {key: value for key, value in store.full_scan() if volumes.of_key(store, key, value) == volume}
 
 
 async def fill(other: Peer, own: Peer) -> There:

@@ -19,13 +19,13 @@ from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity, load_or_create
-from keelfs.raft.log.journal import JournalOptions
+from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 
-#: Small files, and nothing kept beyond what the state lacks, so that snapshots happen.
-JOURNAL = JournalOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)
+#: Small files, and nothing kept beyond what the state lacks, so that state images happen.
+RAFT_LOG = RaftLogOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)
 TIMING = Timing(heartbeat_s=0.05, election_min_s=0.6, election_max_s=1.2)
 
 
@@ -114,7 +114,7 @@ class Node:
         """With the state that is durable in the machine: all or nothing of it."""
         if self.machine.index_durable != self.machine.index_applied:
             self.machine = ListMachine()
-        options = ClusterOptions(self.name, self.peer, None, timing=TIMING, journal=JOURNAL)
+        options = ClusterOptions(self.name, self.peer, None, timing=TIMING, raft_log=RAFT_LOG)
         self.replicator = ClusterReplicator(self.path, self.machine, options, policy=self.policy)
         self.replicator.on_leading = self.leading.append
         await self.replicator.start()
@@ -143,7 +143,7 @@ class Cluster:
     async def found(self, count: int) -> None:
         first = self.new("n1")
         identity = load_or_create(RealDisk(), str(first.path))
-        found_cluster(RealDisk(), str(first.path), first.member, options=JOURNAL.wal)
+        found_cluster(RealDisk(), str(first.path), first.member, options=RAFT_LOG.wal)
         await first.start()
         await until(lambda: first.up.leading, "the first node leads")
         for number in range(2, count + 1):

@@ -13,16 +13,16 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from faulty_disk import FaultyDisk
-from journal_harness import member, opened
+from raft_log_harness import member, opened
 
 from keelfs.raft.consensus.membership import Membership
-from keelfs.raft.consensus.messages import Append, AppendReply, Message, PreVote, PreVoteReply, SnapshotMeta, Vote, VoteReply
+from keelfs.raft.consensus.messages import Append, AppendReply, ImageMeta, Message, PreVote, PreVoteReply, Vote, VoteReply
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.base import Base
-from keelfs.raft.log.journal import JournalOptions
+from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.record import DATA, Entry
 from keelfs.raft.log.wal import WalOptions
 
@@ -31,7 +31,7 @@ TIMING = Timing()
 #: Every entry fills a batch, so nothing is held back.
 UNBATCHED = Flow(batch_bytes=0)
 #: No new segment in the middle of a test, and little in memory, so that the disk is read.
-ROOMY = JournalOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, retain_bytes=0)
+ROOMY = RaftLogOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, retain_bytes=0)
 
 
 @dataclass
@@ -82,39 +82,39 @@ class Told:
 
 
 @dataclass
-class Snapshots:
-    """SnapshotPort without files: `content` is served; what comes in is put together in `incoming`."""
+class ImageTransfer:
+    """ImagePort without files: `content` is served; what comes in is put together in `incoming`."""
 
-    meta: SnapshotMeta | None = None
+    meta: ImageMeta | None = None
     content: bytes = b""
-    incoming: dict[SnapshotMeta, bytes] = field(default_factory=dict)
-    installs: list[SnapshotMeta] = field(default_factory=list)
+    incoming: dict[ImageMeta, bytes] = field(default_factory=dict)
+    installs: list[ImageMeta] = field(default_factory=list)
     wanted: int = 0
     fails: OSError | None = None  # what `receive` and `write` raise
 
-    def newest(self) -> SnapshotMeta | None:
+    def newest(self) -> ImageMeta | None:
         return self.meta
 
     def want(self) -> None:
         self.wanted += 1
 
-    def read(self, snapshot: SnapshotMeta, offset: int, count: int) -> bytes:
+    def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
         return self.content[offset : offset + count]
 
-    def receive(self, snapshot: SnapshotMeta) -> int:
+    def receive(self, image: ImageMeta) -> int:
         if self.fails:
             raise self.fails
-        return len(self.incoming.setdefault(snapshot, b""))
+        return len(self.incoming.setdefault(image, b""))
 
-    def write(self, snapshot: SnapshotMeta, offset: int, data: bytes) -> int:
+    def write(self, image: ImageMeta, offset: int, data: bytes) -> int:
         if self.fails:
             raise self.fails
-        if offset == len(self.incoming[snapshot]):
-            self.incoming[snapshot] += data
-        return len(self.incoming[snapshot])
+        if offset == len(self.incoming[image]):
+            self.incoming[image] += data
+        return len(self.incoming[image])
 
-    def install(self, snapshot: SnapshotMeta) -> None:
-        self.installs.append(snapshot)
+    def install(self, image: ImageMeta) -> None:
+        self.installs.append(image)
 
 
 class Lab:
@@ -129,7 +129,7 @@ class Lab:
         base: tuple[int, int] | None = None,
         flow: Flow | None = None,
         seed: int = 1,
-        options: JournalOptions = ROOMY,
+        options: RaftLogOptions = ROOMY,
     ) -> None:
         """`terms`: of the log's entries from 1 (or after `base`: index and term) on; `term` is at least the last of these."""
         self.disk = FaultyDisk()
@@ -138,38 +138,38 @@ class Lab:
         self.rng = random.Random(seed)
         self.now = 1000.0
         self.silent: set[str] = set()  # nothing can be sent to these
-        journal = opened(self.disk, 0, options)
-        journal._base.save(Base(seats(voters, learners)))
-        journal.close()
-        journal = opened(self.disk, 0, options)
-        journal.save_vote(max((*terms, term)), vote)
+        raft_log = opened(self.disk, 0, options)
+        raft_log._base.save(Base(seats(voters, learners)))
+        raft_log.close()
+        raft_log = opened(self.disk, 0, options)
+        raft_log.save_vote(max((*terms, term)), vote)
         if base:
-            journal.reset(*base, journal.membership)
+            raft_log.reset(*base, raft_log.membership)
         start = base[0] if base else 0
-        journal.append([item(start + place, each) for place, each in enumerate(terms, 1)])
-        journal.sync()
-        journal.close()
+        raft_log.append([item(start + place, each) for place, each in enumerate(terms, 1)])
+        raft_log.sync()
+        raft_log.close()
         self.start(applied or start)
 
     def start(self, applied: int) -> None:
         """A process on this disk, whose state holds the entries up to `applied`."""
         self.sent: list[tuple[str, Message]] = []
         self.told = Told()
-        self.snapshots = Snapshots()
-        self.journal = opened(self.disk, applied, self.options)
+        self.images = ImageTransfer()
+        self.raft_log = opened(self.disk, applied, self.options)
         self.node = RaftNode(
             "n1",
-            self.journal,
+            self.raft_log,
             self._send,
             lambda: self.now,
             self.rng,
             self.told,
-            self.snapshots,
+            self.images,
             applied_index=applied,
             timing=TIMING,
             flow=self.flow,
         )
-        self.others = [each.name for each in self.journal.membership.members if each.name != "n1"]
+        self.others = [each.name for each in self.raft_log.membership.members if each.name != "n1"]
         for name in self.others:
             self.node.connected(name)
 
@@ -245,32 +245,32 @@ class Lab:
         """As `elect`, and everybody has the log: all of it is committed. Then nothing is in `sent`."""
         term = self.elect()
         self.ack(*self.others)
-        assert self.node.commit_index == self.journal.last_index
+        assert self.node.commit_index == self.raft_log.last_index
         self.sent.clear()
         return term
 
     def follow(self, leader: str = "n2", term: int | None = None, commit: int = 0) -> None:
         """Hear a heartbeat that fits the end of the log."""
-        journal = self.journal
+        raft_log = self.raft_log
         self.receive(leader, self.heartbeat(term, commit))
-        assert (self.node.leader, journal.term) == (leader, term or journal.term)
+        assert (self.node.leader, raft_log.term) == (leader, term or raft_log.term)
         self.sent.clear()
 
     def heartbeat(self, term: int | None = None, commit: int = 0, round_: int = 0) -> Append:
-        journal = self.journal
-        return Append(term or journal.term, journal.last_index, journal.last_term, commit, round_)
+        raft_log = self.raft_log
+        return Append(term or raft_log.term, raft_log.last_index, raft_log.last_term, commit, round_)
 
     def append(self, prev: int, *terms: int, term: int | None = None, commit: int = 0, prev_term: int | None = None) -> Append:
         """Entries after `prev`, whose term is that of this node's log unless it is given."""
-        before = self.journal.term_at(prev) if prev_term is None else prev_term
+        before = self.raft_log.term_at(prev) if prev_term is None else prev_term
         entries = tuple(item(prev + place, each) for place, each in enumerate(terms, 1))
-        return Append(term or self.journal.term, prev, before, commit, 0, entries)
+        return Append(term or self.raft_log.term, prev, before, commit, 0, entries)
 
     def ack(self, *names: str, match: int | None = None, round_: int | None = None) -> None:
         """These have everything that the node has (or `match`)."""
         node = self.node
         for name in names:
-            upto = self.journal.last_index if match is None else match
+            upto = self.raft_log.last_index if match is None else match
             self.receive(name, AppendReply(node.term, True, upto, node.round if round_ is None else round_))
 
     # -- looking -------------------------------------------------------------------------------------------------------------
@@ -285,7 +285,7 @@ class Lab:
     @property
     def terms(self) -> list[int]:
         """Of the log's entries."""
-        return [self.journal.term_at(index) for index in range(self.journal.first_index, self.journal.last_index + 1)]
+        return [self.raft_log.term_at(index) for index in range(self.raft_log.first_index, self.raft_log.last_index + 1)]
 
 
 def leading(*terms: int, **options: Any) -> Lab:
@@ -323,9 +323,9 @@ def replies(messages: Sequence[tuple[str, Any]], kind: type[M]) -> list[M]:
 
 def vote_request(lab: Lab, term: int, *, last: int | None = None, last_term: int | None = None, transfer: bool = False) -> Vote:
     """By a candidate whose log ends as the lab's unless told otherwise."""
-    journal = lab.journal
+    raft_log = lab.raft_log
     return Vote(
-        term, journal.last_index if last is None else last, journal.last_term if last_term is None else last_term, transfer
+        term, raft_log.last_index if last is None else last, raft_log.last_term if last_term is None else last_term, transfer
     )
 
 

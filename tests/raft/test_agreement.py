@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from journal_harness import member
 from node_harness import Lab, digest, leading
+from raft_log_harness import member
 
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, Verdict
@@ -161,7 +161,7 @@ def leader() -> Lab:
 
 
 def report(lab: Lab, name: str, index: int, what: bytes) -> None:
-    lab.receive(name, AppendReply(lab.node.term, True, lab.journal.last_index, 0, index, what))
+    lab.receive(name, AppendReply(lab.node.term, True, lab.raft_log.last_index, 0, index, what))
 
 
 def test_a_follower_reports_its_newest_digest_with_every_acknowledgement() -> None:

@@ -1,4 +1,4 @@
-"""Three ClusterReplicators over loopback: transport, journal and snapshots together, without faults of the
+"""Three ClusterReplicators over loopback: transport, log and state images together, without faults of the
 disk or the network (tests/sim has those)."""
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from keelfs.raft.cluster import ClusterReplicator
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, Stopped
+from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.sync_policy import FixedPolicy
-from keelfs.raft.snapshot.snapshot_file import SnapshotReader
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def test_a_silent_prompt_follower_is_replaced_without_a_heartbeat(cluster:
         each.up.abstain()
     assert leader._timer is not None
     leader._timer.cancel()  # only the batch's timer is left
-    node.batching.close(time.monotonic() + 600, node.journal.last_index, node.round, node.commit_index)
+    node.batching.close(time.monotonic() + 600, node.raft_log.last_index, node.round, node.commit_index)
     assert await asyncio.wait_for(leader.propose(b"second"), 60) == 2
     assert node.batching.prompt != [silent]
 
@@ -152,7 +152,7 @@ async def test_a_follower_that_lacks_more_than_the_log_has_gets_the_state_while_
     working = asyncio.create_task(work())
     away.machine.index_durable = -1  # it starts with nothing but its log
     await away.start()
-    await until(lambda: away.machine.installed, "the snapshot is installed")
+    await until(lambda: away.machine.installed, "the state image is installed")
     await until(lambda: leader.machine.index_applied - away.machine.index_applied < 50, "the follower has caught up")
     working.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -194,13 +194,13 @@ async def test_a_leader_with_another_state_is_the_one_that_stops(cluster: Cluste
     assert await cluster.propose(b"under the next leader") > acknowledged
 
 
-async def test_a_saved_snapshot_is_complete(cluster: Cluster) -> None:
+async def test_a_saved_image_is_complete(cluster: Cluster) -> None:
     for number in range(10):
         await cluster.propose(b"%d" % number)
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader())
     await follower.up.read_barrier()
-    path = await follower.up.save_snapshot()
-    with SnapshotReader(RealDisk(), str(path)) as reader:
+    path = await follower.up.save_image()
+    with ImageReader(RealDisk(), str(path)) as reader:
         assert reader.header.index == follower.machine.index_applied
         assert reader.header.membership.voters == {"n1", "n2", "n3"}
         assert b"9" in b"".join(reader.chunks())
@@ -383,13 +383,13 @@ async def slow_disk(tmp_path: Path) -> AsyncIterator[tuple[Node, threading.Event
     cluster = Cluster(tmp_path, FixedPolicy(inline=False))
     await cluster.found(1)
     node, ready = cluster.leader(), threading.Event()
-    sync = node.up._journal.sync
+    sync = node.up._raft_log.sync
 
     def wait_and_sync() -> None:
         ready.wait(30)
         sync()
 
-    node.up._journal.sync = wait_and_sync  # type: ignore[method-assign]
+    node.up._raft_log.sync = wait_and_sync  # type: ignore[method-assign]
     yield node, ready
     ready.set()
     await cluster.stop()
@@ -407,11 +407,11 @@ async def test_a_proposal_made_during_a_sync_is_in_the_next_one(slow_disk: tuple
     assert await asyncio.wait_for(asyncio.gather(first, second), 10) == [1, 2]
 
 
-async def test_a_snapshot_cancelled_during_a_sync_does_not_stop_the_node(slow_disk: tuple[Node, threading.Event]) -> None:
+async def test_an_image_cancelled_during_a_sync_does_not_stop_the_node(slow_disk: tuple[Node, threading.Event]) -> None:
     node, ready = slow_disk
     first = node.up.propose(b"first")
     await until(lambda: node.up.busy, "a sync runs")
-    saving = asyncio.create_task(node.up.save_snapshot())
+    saving = asyncio.create_task(node.up.save_image())
     await asyncio.sleep(0.01)
     saving.cancel()
     await asyncio.wait([saving])

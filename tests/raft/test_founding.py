@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from faulty_disk import FaultyDisk, InlineHousekeeper
-from journal_harness import DIRECTORY, OPTIONS, WAL, add, change, contents, entry, fill, member, opened, power_losses
+from raft_log_harness import DIRECTORY, OPTIONS, WAL, add, change, contents, entry, fill, member, opened, power_losses
 
 from keelfs.raft.consensus.membership import Member, Membership, initial
 from keelfs.raft.errors import LogCorrupt, Refused
@@ -78,37 +78,37 @@ def test_an_empty_directory_becomes_a_cluster_of_one() -> None:
     disk = FaultyDisk()
     membership = found(disk)
     assert membership == initial(seat(identity_of(disk)))
-    journal = opened(disk, identity=identity_of(disk))
-    assert journal.membership == membership
-    assert (journal.last_index, journal.term, journal.voted_for) == (0, 1, "n1")
+    raft_log = opened(disk, identity=identity_of(disk))
+    assert raft_log.membership == membership
+    assert (raft_log.last_index, raft_log.term, raft_log.voted_for) == (0, 1, "n1")
 
 
 def test_a_single_nodes_log_is_kept() -> None:
     disk = FaultyDisk()
     single_node(disk, 30)
     membership = found(disk)
-    journal = opened(disk, 12, identity=identity_of(disk))
-    assert contents(journal) == [entry(index) for index in range(1, 31)]
-    assert (journal.membership, journal.membership_at(12)) == (membership, membership)
-    assert (journal.term, journal.voted_for, journal.last_term) == (1, "n1", 1)
-    journal.save_vote(2, "n1")
-    add(journal, entry(31, 2))
+    raft_log = opened(disk, 12, identity=identity_of(disk))
+    assert contents(raft_log) == [entry(index) for index in range(1, 31)]
+    assert (raft_log.membership, raft_log.membership_at(12)) == (membership, membership)
+    assert (raft_log.term, raft_log.voted_for, raft_log.last_term) == (1, "n1", 1)
+    raft_log.save_vote(2, "n1")
+    add(raft_log, entry(31, 2))
 
 
 def test_a_single_nodes_log_that_the_state_holds_completely_is_dropped_so_that_others_begin_with_the_state() -> None:
     disk = FaultyDisk()
     single_node(disk, 30)
     found(disk, 30)
-    journal = opened(disk, 30, identity=identity_of(disk))
-    assert (journal.base_index, journal.base_term, journal.last_index) == (30, 1, 30)
+    raft_log = opened(disk, 30, identity=identity_of(disk))
+    assert (raft_log.base_index, raft_log.base_term, raft_log.last_index) == (30, 1, 30)
 
 
-def test_a_restored_state_comes_with_the_index_and_term_of_its_snapshot() -> None:
+def test_a_restored_state_comes_with_the_index_and_term_of_its_image() -> None:
     disk = FaultyDisk()
     found(disk, 5000, 17)
-    journal = opened(disk, 5000, identity=identity_of(disk))
-    assert (journal.base_index, journal.base_term, journal.last_index) == (5000, 17, 5000)
-    assert (journal.term, journal.voted_for) == (17, "n1")
+    raft_log = opened(disk, 5000, identity=identity_of(disk))
+    assert (raft_log.base_index, raft_log.base_term, raft_log.last_index) == (5000, 17, 5000)
+    assert (raft_log.term, raft_log.voted_for) == (17, "n1")
 
 
 def test_nobody_founds_twice_nor_on_a_cluster_nodes_log() -> None:
@@ -122,10 +122,10 @@ def test_nobody_founds_twice_nor_on_a_cluster_nodes_log() -> None:
         found(disk)
     for more in ([entry(1, 2)], [change(1, 1, "n1")]):
         disk = FaultyDisk()
-        journal = opened(disk, identity=load_or_create(disk, DIRECTORY))
-        journal.save_vote(2, "")
-        add(journal, *more)
-        journal.close()
+        raft_log = opened(disk, identity=load_or_create(disk, DIRECTORY))
+        raft_log.save_vote(2, "")
+        add(raft_log, *more)
+        raft_log.close()
         with pytest.raises(Refused, match="that of a cluster's node"):
             found(disk)
     assert not disk._locks
@@ -144,11 +144,11 @@ def test_the_member_must_be_this_very_disk() -> None:
 def test_a_running_server_keeps_others_off() -> None:
     disk = FaultyDisk()
     found(disk)
-    journal = opened(disk, identity=identity_of(disk))
+    raft_log = opened(disk, identity=identity_of(disk))
     for call in (lambda: found(disk), lambda: join(disk)):
         with pytest.raises(OSError, match="in use"):
             call()
-    journal.close()
+    raft_log.close()
 
 
 @pytest.mark.parametrize(("state_index", "state_term"), [(0, 1), (40, 6)])
@@ -157,9 +157,9 @@ def test_power_may_fail_at_any_change_while_a_cluster_is_founded(state_index: in
     again = 0
     for what, disk in power_losses(FaultyDisk, lambda disk: found(disk, state_index, state_term)):
         again += found_or_founded(disk, state_index, state_term)
-        journal = opened(disk, state_index, identity=identity_of(disk))
-        assert journal.membership == initial(seat(identity_of(disk))), what
-        assert (journal.last_index, journal.term, journal.voted_for) == (state_index, state_term, "n1"), what
+        raft_log = opened(disk, state_index, identity=identity_of(disk))
+        assert raft_log.membership == initial(seat(identity_of(disk))), what
+        assert (raft_log.last_index, raft_log.term, raft_log.voted_for) == (state_index, state_term, "n1"), what
     assert again
 
 
@@ -189,8 +189,8 @@ def test_who_joins_has_the_clusters_id_and_a_disk_of_its_own(tmp_path: Path) -> 
 
 def test_a_prepared_directory_starts_without_members() -> None:
     disk = FaultyDisk()
-    journal = opened(disk, identity=join(disk))
-    assert (journal.membership, journal.last_index, journal.term) == (Membership(), 0, 0)
+    raft_log = opened(disk, identity=join(disk))
+    assert (raft_log.membership, raft_log.last_index, raft_log.term) == (Membership(), 0, 0)
 
 
 def test_nobody_joins_with_a_past() -> None:
@@ -213,10 +213,10 @@ def test_nobody_joins_with_a_past() -> None:
 def test_a_node_that_joined_and_lost_its_log_or_its_vote_stays_down() -> None:
     origin = FaultyDisk()
     identity = join(origin)
-    journal = opened(origin, identity=identity)
-    journal.save_vote(4, "n2")
-    fill(journal, 20)
-    journal.close()
+    raft_log = opened(origin, identity=identity)
+    raft_log.save_vote(4, "n2")
+    fill(raft_log, 20)
+    raft_log.close()
     disk = copy.deepcopy(origin)
     for path in [path for path in disk.names if "/wal/" in path]:
         del disk.names[path]

@@ -9,8 +9,8 @@ import pytest
 from faulty_disk import Fault
 from hypothesis import given
 from hypothesis import strategies as st
-from journal_harness import change, member
 from node_harness import Lab, following, leading, seats
+from raft_log_harness import change, member
 
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.membership import MEMBERS_MAX, Member, Membership
@@ -135,10 +135,10 @@ def test_4_1_erratum_no_change_before_an_entry_of_the_term_is_committed() -> Non
 
 def test_a_change_that_makes_no_sense_is_refused_and_nothing_is_logged() -> None:
     lab = leading(1)
-    last = lab.journal.last_index
+    last = lab.raft_log.last_index
     lab.node.change(remove("n9"), "change")
     assert isinstance(lab.told.results["change"], Refused)
-    assert lab.journal.last_index == last
+    assert lab.raft_log.last_index == last
 
 
 def test_only_a_leader_changes_members() -> None:
@@ -169,7 +169,7 @@ def test_4_2_1_a_learner_that_lags_is_not_promoted() -> None:
     lab.ack("n2")
     lab.node.change(promote("n4"), "early")
     assert isinstance(lab.told.results["early"], Refused)
-    lab.ack("n4", match=lab.journal.last_index - 3)
+    lab.ack("n4", match=lab.raft_log.last_index - 3)
     lab.node.change(promote("n4"), "later")
     assert "n4" in lab.node.members.voters
 
@@ -278,10 +278,10 @@ def test_a_change_survives_the_trimming_of_its_entry() -> None:
     lab = leading(1)
     lab.node.change(add("n4"), "change")
     lab.flush()
-    (entry,) = lab.journal.entries(3, 1)
+    (entry,) = lab.raft_log.entries(3, 1)
     assert entry.kind == MEMBERSHIP
     lab.ack("n2")
     lab.apply_all()
-    lab.journal.reset(3, lab.node.term, lab.node.members)
+    lab.raft_log.reset(3, lab.node.term, lab.node.members)
     lab.restart(3)
     assert "n4" in lab.node.members

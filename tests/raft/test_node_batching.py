@@ -13,7 +13,7 @@ from keelfs.raft.consensus.timing import Flow
 
 def write(lab: Lab, payload: bytes = b"x") -> list[str]:
     """Propose an entry; who is sent something."""
-    lab.node.propose(payload, lab.journal.last_index + 1)
+    lab.node.propose(payload, lab.raft_log.last_index + 1)
     return [name for name, _ in lab.flush()]
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 from faulty_disk import Fault
-from journal_harness import opened
 from node_harness import TIMING, Lab, following, item, leading, pre_vote_request, replies, vote_request
+from raft_log_harness import opened
 
 from keelfs.raft.consensus.messages import Append, AppendReply, Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
 from keelfs.raft.consensus.node import TERM_LEAP_MAX
@@ -20,9 +20,9 @@ from keelfs.raft.log.record import NOOP, Entry
 
 def saved(lab: Lab) -> tuple[int, str]:
     """Term and vote as the disk has them."""
-    journal = opened(lab.disk.killed(), 0)
-    state = journal.term, journal.voted_for
-    journal.close()
+    raft_log = opened(lab.disk.killed(), 0)
+    state = raft_log.term, raft_log.voted_for
+    raft_log.close()
     return state
 
 
@@ -135,7 +135,7 @@ def test_memory_knows_no_term_that_the_disk_refused(monkeypatch: pytest.MonkeyPa
         raise Refused(errno.ENOSPC, "full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(lab.journal, "save_vote", full)
+        patch.setattr(lab.raft_log, "save_vote", full)
         assert lab.receive("n2", vote_request(lab, 4)) == []
         assert (lab.node.term, lab.node.voted_for) == (1, "")
         assert lab.receive("n2", vote_request(lab, 4)) == []
@@ -241,7 +241,7 @@ def test_alone_a_node_leads_at_once() -> None:
 def test_5_4_2_a_new_leader_begins_with_an_entry_of_its_term_and_tells_everybody_at_once() -> None:
     lab = Lab(1, 1)
     term = lab.elect()
-    (noop,) = lab.journal.entries(3, 100)
+    (noop,) = lab.raft_log.entries(3, 100)
     assert (noop.kind, noop.term) == (NOOP, term)
     for name in ("n2", "n3"):
         assert lab.last(Append, name).entries == (noop,)
@@ -435,7 +435,7 @@ def test_3_10_a_transfer_waits_for_a_state_that_is_far_behind() -> None:
     for number in range(100):
         lab.node.propose(b"x", number)
     lab.flush()
-    last = lab.journal.last_index
+    last = lab.raft_log.last_index
     lab.receive("n2", AppendReply(term, True, last, 0, 10, b"digest"))
     lab.node.transfer("n2", "transfer")
     lab.flush()
@@ -450,7 +450,7 @@ def test_3_10_without_a_name_a_state_that_is_far_behind_is_passed_by() -> None:
     for number in range(100):
         lab.node.propose(b"x", number)
     lab.flush()
-    last = lab.journal.last_index
+    last = lab.raft_log.last_index
     lab.receive("n2", AppendReply(term, True, last, 0, 10, b"digest"))
     lab.receive("n3", AppendReply(term, True, last - 1, 0, last - 1, b"digest"))
     lab.node.transfer("", "transfer")
@@ -549,7 +549,7 @@ def test_a_candidate_whose_disk_takes_entries_back_stands_down() -> None:
     lab.receive("n2", TimeoutNow(1), flush=False)
     assert lab.last(Vote, "n3") == Vote(2, 3, 1, transfer=True)
     lab.flush()
-    assert lab.journal.last_index == 2
+    assert lab.raft_log.last_index == 2
     assert not lab.told.halts
     lab.receive("n2", VoteReply(2, True))
     lab.receive("n3", VoteReply(2, True))
@@ -577,5 +577,5 @@ def test_a_new_leader_has_no_vote_to_spare_and_no_old_answers() -> None:
     lab.elect()
     assert not lab.node._tokens
     assert all(peer.match == 0 for peer in lab.node.peers.values())
-    assert replies(lab.receive("n2", AppendReply(term, True, lab.journal.last_index, 9)), Append) == []
+    assert replies(lab.receive("n2", AppendReply(term, True, lab.raft_log.last_index, 9)), Append) == []
     assert lab.node.peers["n2"].match == 0

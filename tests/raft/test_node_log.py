@@ -7,8 +7,8 @@ import random
 
 import pytest
 from faulty_disk import Fault
-from journal_harness import OPTIONS
 from node_harness import TIMING, UNBATCHED, Lab, digest, following, item, leading
+from raft_log_harness import OPTIONS
 
 from keelfs.raft.consensus.messages import Append, AppendReply, Message
 from keelfs.raft.consensus.timing import Flow
@@ -18,7 +18,7 @@ from keelfs.raft.log.record import DATA, Entry, record_size
 
 
 def log_of(lab: Lab) -> list[tuple[int, int]]:
-    return [(entry.index, entry.term) for entry in lab.journal.entries(lab.journal.first_index, 1 << 20)]
+    return [(entry.index, entry.term) for entry in lab.raft_log.entries(lab.raft_log.first_index, 1 << 20)]
 
 
 # -- a follower's log (5.3) --------------------------------------------------------------------------------------------------
@@ -99,9 +99,9 @@ def test_an_entry_is_durable_before_it_is_acknowledged() -> None:
     lab = following(1)
     answers = lab.receive("n2", lab.append(1, 1, 1), flush=False)
     assert answers == []
-    assert lab.journal.durable_index == 1
+    assert lab.raft_log.durable_index == 1
     lab.flush()
-    assert lab.journal.durable_index == 3
+    assert lab.raft_log.durable_index == 3
     assert lab.last(AppendReply, "n2").match == 3
 
 
@@ -261,14 +261,14 @@ def test_a_leader_sends_before_it_writes_and_counts_itself_after() -> None:
     send = lab._send
 
     def watching(name: str, message: Message) -> bool:
-        seen.append(lab.journal.durable_index)
+        seen.append(lab.raft_log.durable_index)
         return send(name, message)
 
     lab.node.send = watching
     lab.node.propose(b"x", "token")
     lab.flush()
     assert seen == [2, 2]
-    assert lab.journal.durable_index == 3
+    assert lab.raft_log.durable_index == 3
 
 
 def test_followers_learn_of_a_commit_with_the_next_entries() -> None:
@@ -356,7 +356,7 @@ def test_a_leader_with_a_full_disk_stops_leading_because_others_may_have_the_ent
     lab.node.propose(b"x", "token")
     lab.flush()
     assert lab.last(Append, "n2").entries[0].payload == b"x"
-    assert (lab.node.role, lab.node.leader, lab.journal.last_index) == (FOLLOWER, None, 2)
+    assert (lab.node.role, lab.node.leader, lab.raft_log.last_index) == (FOLLOWER, None, 2)
     assert isinstance(lab.told.results["token"], OutcomeUnknown)
     lab.ack("n2", "n3", match=3)
     assert lab.node.commit_index == 2
@@ -372,9 +372,9 @@ def test_a_leader_whose_write_fails_answers_nobody_and_halts() -> None:
     assert "token" not in lab.told.results  # its owner fails what is open
 
 
-def test_a_proposal_on_a_journal_that_is_closed_comes_back() -> None:
+def test_a_proposal_on_a_raft_log_that_is_closed_comes_back() -> None:
     lab = leading(1)
-    lab.journal.close()
+    lab.raft_log.close()
     lab.node.propose(b"x", "write")
     assert lab.told.answers["write"] == 1
     assert len(lab.told.halts) == 1
@@ -480,7 +480,7 @@ def test_flow_nothing_goes_to_who_is_not_connected_and_all_of_it_when_it_is_back
 
 def test_a_follower_that_comes_back_under_a_new_leader_gets_what_it_lacks_and_no_more() -> None:
     """The new leader knows nothing of it (match 0). Going back to the log's beginning would send everything again, or a
-    snapshot when the log begins later."""
+    state image when the log begins later."""
     lab = Lab(*[1] * 30, base=(100, 1), applied=100)
     lab.node.disconnected("n3")
     term = lab.elect()
@@ -491,7 +491,7 @@ def test_a_follower_that_comes_back_under_a_new_leader_gets_what_it_lacks_and_no
     assert lab.last(Append, "n3").prev_index == 131
     lab.receive("n3", AppendReply(term, False, 125, 0))
     assert [entry.index for entry in lab.last(Append, "n3").entries] == list(range(126, 132))
-    assert lab.snapshots.wanted == 0
+    assert lab.images.wanted == 0
 
 
 def test_a_follower_that_cannot_take_entries_is_asked_again_with_the_heartbeats() -> None:
@@ -569,7 +569,7 @@ def test_an_acknowledged_entry_survives_a_power_loss() -> None:
     for prev in range(1, 40):
         assert lab.ask("n2", lab.append(prev, 1), AppendReply).match == prev + 1
     lab.power_loss()
-    assert lab.journal.last_index == 40
+    assert lab.raft_log.last_index == 40
 
 
 def test_trimming_keeps_what_is_not_handed_over() -> None:
@@ -578,9 +578,9 @@ def test_trimming_keeps_what_is_not_handed_over() -> None:
     for prev in range(1, 60):
         lab.receive("n2", lab.append(prev, 1))
     lab.node.trim(60)
-    assert lab.journal.base_index == 0
+    assert lab.raft_log.base_index == 0
     lab.receive("n2", lab.heartbeat(1, 60))
     assert lab.told.indexes == list(range(1, 61))
     lab.node.trim(10**9)
-    assert 0 < lab.journal.base_index <= 60
+    assert 0 < lab.raft_log.base_index <= 60
     assert not lab.told.halts

@@ -10,22 +10,22 @@ import random
 
 import pytest
 from faulty_disk import Fault
-from journal_harness import member
 from node_harness import Lab, item, seats
+from raft_log_harness import member
 
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
+    ImageOffer,
+    ImagePiece,
     PreVoteReply,
     ReadIndexReply,
-    SnapshotOffer,
-    SnapshotPiece,
     TimeoutNow,
     Vote,
     VoteReply,
 )
-from keelfs.raft.consensus.node import SnapshotMeta
+from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.consensus.timing import Flow
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import Stopped
@@ -52,7 +52,7 @@ class Walk:
         other = rng.choice(lab.others)
         match rng.choice(
             ["propose"] * 4 + ["read"] * 2 + ["change", "transfer", "time", "time", "apply"] + ["ack"] * 4 + ["elect"] * 2
-            + ["append", "term", "line", "answer", "full", "snapshot"]
+            + ["append", "term", "line", "answer", "full", "image"]
         ):  # fmt: skip
             case "propose":
                 node.propose(b"x", self.token("write"))
@@ -76,7 +76,7 @@ class Walk:
                 lab.flush()
                 lab.ack(*lab.others)
             case "ack" if node.role == LEADER:
-                match_ = rng.choice([lab.journal.last_index, rng.randrange(lab.journal.last_index + 2)])
+                match_ = rng.choice([lab.raft_log.last_index, rng.randrange(lab.raft_log.last_index + 2)])
                 lab.receive(other, AppendReply(rng.choice([node.term, node.term - 1]), rng.random() < 0.8, match_, node.round))
             case "elect":
                 lab.receive(other, PreVoteReply(node.term + 1, True))
@@ -91,8 +91,8 @@ class Walk:
                 lab.receive(other, ReadIndexReply(node.term, rng.choice([*node._asked]), rng.choice([0, 1])))
             case "full":
                 lab.disk.plan(rng.randrange(1, 4), Fault.NO_SPACE)
-            case "snapshot":
-                self.snapshot()
+            case "image":
+                self.full_scan()
             case _:
                 lab.receive(other, TimeoutNow(node.term))
         if rng.random() < 0.7:
@@ -101,30 +101,30 @@ class Walk:
     def append(self, term: int) -> None:
         """By a leader that could be: it has what is committed."""
         lab, rng = self.lab, self.rng
-        node, journal = lab.node, lab.journal
+        node, raft_log = lab.node, lab.raft_log
         if node.role == LEADER and term == node.term:
             return
         leader = self.leaders.setdefault(term, node.leader if term == node.term and node.leader else rng.choice(lab.others))
-        if leader == "n1" or term == node.term == journal.last_term:
+        if leader == "n1" or term == node.term == raft_log.last_term:
             return  # what entries of this term there are is fixed; another leader's of an older term are not played
-        prev = rng.randrange(max(node.commit_index, journal.base_index), journal.last_index + 1)
+        prev = rng.randrange(max(node.commit_index, raft_log.base_index), raft_log.last_index + 1)
         entries = tuple(item(prev + number, term) for number in range(1, rng.randrange(1, 4)))
-        commit = rng.randrange(prev + len(entries) + 1) if term > journal.last_term else 0
-        lab.receive(leader, Append(term, prev, journal.term_at(prev), commit, 0, entries), flush=rng.random() < 0.8)
+        commit = rng.randrange(prev + len(entries) + 1) if term > raft_log.last_term else 0
+        lab.receive(leader, Append(term, prev, raft_log.term_at(prev), commit, 0, entries), flush=rng.random() < 0.8)
 
-    def snapshot(self) -> None:
+    def image(self) -> None:
         lab = self.lab
         node = lab.node
         if node._installing:
-            meta = lab.snapshots.installs[-1]
+            meta = lab.images.installs[-1]
             if self.rng.random() < 0.5:
                 node.install_failed()
             else:
                 node.installed(meta, seats("n1 n2 n3"), b"digest")
         elif node.leader not in (None, "n1"):
-            meta = SnapshotMeta(lab.journal.last_index + 3, node.term, 2, b"checksum")
-            lab.receive(node.leader, SnapshotOffer(node.term, meta.index, meta.term, 2, b"checksum"))
-            lab.receive(node.leader, SnapshotPiece(node.term, meta.index, meta.term, 0, b"ab"))
+            meta = ImageMeta(lab.raft_log.last_index + 3, node.term, 2, b"checksum")
+            lab.receive(node.leader, ImageOffer(node.term, meta.index, meta.term, 2, b"checksum"))
+            lab.receive(node.leader, ImagePiece(node.term, meta.index, meta.term, 0, b"ab"))
 
     def end(self) -> None:
         lab = self.lab
@@ -134,9 +134,9 @@ class Walk:
             node.install_failed()
         lab.apply_all()
         term = node.term + 5
-        last, base = lab.journal.last_index, node.commit_index
+        last, base = lab.raft_log.last_index, node.commit_index
         entries = tuple(item(index, term) for index in range(base + 1, last + 9))
-        lab.receive("n2", Append(term, base, lab.journal.term_at(base), 0, 0, entries))
+        lab.receive("n2", Append(term, base, lab.raft_log.term_at(base), 0, 0, entries))
         lab.receive("n2", Append(term, last + 8, term, last + 8, 0))
         for _ in range(30):
             lab.apply_all()

@@ -25,12 +25,12 @@ from keelfs.raft.consensus.messages import Append
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.private import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, Port, Upstream
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.wal import PAYLOAD_MAX
 
 ROOT = Path(__file__).resolve().parents[2]
 CLASSES = {"SyncObj": SyncObj, "Journal": UpstreamJournal, "Transport": Transport}
-OURS = {"SyncObj": Upstream, "Journal": Journal, "Transport": Port}
+OURS = {"SyncObj": Upstream, "Journal": RaftLog, "Transport": Port}
 OF_CLASS = {name: [row for row in PRIVATE if row.name.startswith(f"{name}.")] for name in CLASSES}
 
 
@@ -74,10 +74,10 @@ def test_every_method_of_syncobj_is_accounted_for() -> None:
     assert methods(SyncObj) == rows | HARMLESS
 
 
-def test_every_method_of_the_journal_is_replaced() -> None:
+def test_every_method_of_the_raft_log_is_replaced() -> None:
     rows = {row.attribute: row.use for row in OF_CLASS["Journal"]}
     assert rows == dict.fromkeys(methods(UpstreamJournal), "replaced")
-    assert rows.keys() <= vars(Journal).keys()
+    assert rows.keys() <= vars(RaftLog).keys()
 
 
 def test_rows_and_overrides_are_the_same() -> None:
@@ -159,7 +159,7 @@ def _a_full_life() -> None:
     lab.apply_all()
     lab.node.transfer("n2", "transfer")
     lab.node.trim(3)
-    lab.receive("n2", Append(9, 3, lab.journal.term_at(3), 3, 0))
+    lab.receive("n2", Append(9, 3, lab.raft_log.term_at(3), 3, 0))
     lab.node.disconnected("n2")
     lab.pass_time(3.0)
     lab.restart()

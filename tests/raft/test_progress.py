@@ -98,7 +98,7 @@ def test_going_back_step_by_step_is_not_held_up() -> None:
         assert peer.may_send(FLOW, 0.0)
 
 
-def test_a_snapshot_is_offered_until_it_is_there() -> None:
+def test_an_image_is_offered_until_it_is_there() -> None:
     peer = replicating()
     peer.offered = (50, 0.0)
     peer.acknowledged(49)

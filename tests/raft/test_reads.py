@@ -132,8 +132,8 @@ def test_a_single_node_confirms_itself() -> None:
     assert lab.told.results["read"] == 2
 
 
-def test_a_round_goes_out_to_who_is_being_given_a_snapshot_too() -> None:
-    """Of three nodes one is down and one takes a snapshot: its confirmation is the one that counts."""
+def test_a_round_goes_out_to_who_is_being_given_an_image_too() -> None:
+    """Of three nodes one is down and one takes a state image: its confirmation is the one that counts."""
     lab = Lab(1, 1, base=(100, 1), applied=100)
     term = lab.elect()
     lab.ack("n2")

@@ -69,10 +69,10 @@ class Recorder:
         self.index_applied = index
 
     async def capture(self) -> Any:
-        raise OSError("there are no snapshots in these tests")
+        raise OSError("there are no state images in these tests")
 
     async def install(self, index: int, digest: bytes, chunks: object) -> None:
-        raise OSError("there are no snapshots in these tests")
+        raise OSError("there are no state images in these tests")
 
     def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
         assert index > self.index_applied

@@ -79,9 +79,9 @@ class Cluster:
         """As the leader knows them, or for want of one whoever knows most of what is committed."""
         leader = self.leader()
         if leader is not None:
-            return leader.journal.membership
+            return leader.raft_log.membership
         return max(
-            (process.journal.membership_at(process.machine.index) for process in self.running()),
+            (process.raft_log.membership_at(process.machine.index) for process in self.running()),
             key=lambda membership: (membership.index, len(membership.members)),
         )
 

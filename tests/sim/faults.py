@@ -216,7 +216,7 @@ def _dispensable(cluster: Cluster, rng: random.Random) -> Seat | None:
     leader = cluster.leader()
     if leader is None or cluster.disks_lost:
         return None
-    voters = leader.journal.membership.voters
+    voters = leader.raft_log.membership.voters
     able = [name for name in sorted(voters) if name != leader.name and cluster.seats[name].fresh]
     if len(voters) < 3 or not able:
         return None
@@ -254,7 +254,7 @@ def _change_members(cluster: Cluster, rng: random.Random, seconds: float) -> Non
     leader = cluster.leader()
     if leader is None:
         return
-    now = leader.journal.membership
+    now = leader.raft_log.membership
     outside = [name for name in sorted(cluster.seats) if name not in now and cluster.seats[name].fresh]
     learners = [member.name for member in now.members if not member.voter]
     if learners and rng.random() < 0.7:
@@ -281,7 +281,7 @@ def _transfer(cluster: Cluster, rng: random.Random, seconds: float) -> None:
     cluster.admin.transfer(rng.choice(["", *sorted(cluster.seats)]))
 
 
-def _snapshot(cluster: Cluster, rng: random.Random, seconds: float) -> None:
+def _image(cluster: Cluster, rng: random.Random, seconds: float) -> None:
     for process in cluster.running():
         process.checkpoint_now()
         process.want()
@@ -304,5 +304,5 @@ FAULTS: dict[str, Callable[[Cluster, random.Random, float], None]] = {
     "a bit is flipped": _flip_bit,
     "the members change": _change_members,
     "leadership is handed over": _transfer,
-    "snapshots are made": _snapshot,
+    "state images are made": _image,
 }

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from keelfs.raft.consensus.membership import Membership
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import Entry
 from tests.sim.kv import Command, Value
 from tests.sim.world import Violation
@@ -70,7 +70,7 @@ class Laws:
         self.shadows[name] = Shadow(terms, base, last)
 
     def replaced(self, name: str, index: int, durable: int) -> None:
-        """The log continues after a snapshot of `index`, or contained it."""
+        """The log continues after a state image of `index`, or contained it."""
         shadow = self.shadows[name]
         shadow.base, shadow.durable = max(shadow.base, index), durable
 
@@ -86,13 +86,13 @@ class Laws:
 
     # -- leaders -------------------------------------------------------------------------------------------------------------
 
-    def leads(self, name: str, term: int, journal: Journal) -> None:
+    def leads(self, name: str, term: int, raft_log: RaftLog) -> None:
         if self.leaders.setdefault(term, name) != name:
             raise Violation(f"election safety: {self.leaders[term]} and {name} lead in term {term}")
         must = max((index for index, committed_in in self.committed_in if committed_in < term), default=0)
-        if must <= journal.base_index:
+        if must <= raft_log.base_index:
             return
-        if must > journal.last_index or journal.term_at(must) != self.committed[must].term:
+        if must > raft_log.last_index or raft_log.term_at(must) != self.committed[must].term:
             raise Violation(
                 f"leader completeness: {name} leads in term {term} without entry {must} of term {self.committed[must].term}, "
                 "which was committed before"

@@ -1,10 +1,10 @@
-"""One life of a simulated node, with the real RaftNode and the real Journal in it.
+"""One life of a simulated node, with the real RaftNode and the real RaftLog in it.
 
 Around the node it does what raft/cluster.py does, in simulated events instead of threads: inputs wait in an inbox and are
-followed by one flush; committed entries are applied some time later; snapshots are made and installed in the background; the
+followed by one flush; committed entries are applied some time later; state images are made and installed in the background; the
 log is trimmed to what the state holds durably. An event that meets a PowerLoss of the disk is the end of the process.
 
-Implements NodeEvents and SnapshotPort towards the node.
+Implements NodeEvents and ImagePort towards the node.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply
-from keelfs.raft.consensus.node import SnapshotMeta
+from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.record import DATA
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 
 TICK_MAX_S = 0.5  # a timer never sleeps longer, whatever the clock says
 NEVER = float("inf")
-_SNAPSHOT_HEAD = struct.Struct("<QI")  # of a snapshot's membership: index, length
+_IMAGE_HEAD = struct.Struct("<QI")  # of a state image's membership: index, length
 
 
 class Process:
     def __init__(self, seat: Seat) -> None:
-        """Raises what Journal.open raises, and PowerLoss."""
+        """Raises what RaftLog.open raises, and PowerLoss."""
         self.seat = seat
         self.setting = setting = seat.setting
         self.world = world = setting.world
@@ -54,16 +54,16 @@ class Process:
         self.rng = world.rng(f"{seat.name} at {world.now}")
         stored = seat.stored[1]
         self.machine = setting.machine_class.load(stored) if stored else setting.machine_class()
-        self.journal = watched(setting.journal_class).open(
+        self.raft_log = watched(setting.raft_log_class).open(
             DIRECTORY,
-            setting.tuning.journal,
+            setting.tuning.raft_log,
             disk=seat.disk,
             identity=Identity(CLUSTER_ID, seat.incarnation),
             state_index=self.machine.index,
             housekeeper=InlineHousekeeper(),
         )
         self.book = PeerBook.open(seat.disk, DIRECTORY, random=self.rng.randbytes)
-        self.journal.watch(self.laws, self.name)
+        self.raft_log.watch(self.laws, self.name)
         self._inbox: list[Callable[[], None]] = []
         self._stepping = False
         self._tick_at = NEVER
@@ -73,7 +73,7 @@ class Process:
         self._capturing = False
         self.node = setting.node_class(
             self.name,
-            self.journal,
+            self.raft_log,
             self._send,
             lambda: world.now + seat.clock_offset,
             self.rng,
@@ -163,17 +163,17 @@ class Process:
 
     def admits(self, other: Process) -> bool:
         """The handshake, by the real rules."""
-        journal = other.journal
+        raft_log = other.raft_log
         hello = Hello(
             CLUSTER_ID,
             other.name,
             other.incarnation,
             other.book.start,
             other.book.nonce,
-            journal.term,
-            journal.durable_index,
-            journal.last_term,
-            journal.membership.index,
+            raft_log.term,
+            raft_log.durable_index,
+            raft_log.last_term,
+            raft_log.membership.index,
         )
         here = Circumstances(CLUSTER_ID, self.name, self.node.acquaintances, other.name, other.name)
         refusal = judge(hello, here, self.book)
@@ -185,7 +185,7 @@ class Process:
         return True
 
     def still_admits(self, other: Process) -> bool:
-        return belongs(other.name, other.incarnation, other.journal.membership.index, self.node.acquaintances)
+        return belongs(other.name, other.incarnation, other.raft_log.membership.index, self.node.acquaintances)
 
     def on_connected(self, name: str) -> None:
         self.post(lambda: self.node.connected(name))
@@ -220,7 +220,7 @@ class Process:
     # -- NodeEvents ----------------------------------------------------------------------------------------------------------
 
     def committed(self, entries: Sequence[tuple[Entry, object | None]]) -> None:
-        in_force = (self.journal.membership, self.journal.membership_at(entries[0][0].index))
+        in_force = (self.raft_log.membership, self.raft_log.membership_at(entries[0][0].index))
         for entry, token in entries:
             self.laws.commits(self.name, self.node.term, in_force, entry)
             self._to_apply.append((entry, cast("Attempt | None", token)))
@@ -244,7 +244,7 @@ class Process:
     def role(self, role: str, leader: str | None, term: int) -> None:
         self.world.trace(f"{self.name}: {role} in term {term}, leader {leader}")
         if role == "leader":
-            self.laws.leads(self.name, term, self.journal)
+            self.laws.leads(self.name, term, self.raft_log)
 
     def membership_changed(self, membership: Membership) -> None:
         names = " ".join(f"{m.name}{'' if m.voter else '(learner)'}" for m in membership.members)
@@ -316,10 +316,10 @@ class Process:
 
         self.world.after(self.rng.random() * 0.05, synced)
 
-    # -- SnapshotPort --------------------------------------------------------------------------------------------------------
+    # -- ImagePort --------------------------------------------------------------------------------------------------------
 
-    def newest(self) -> SnapshotMeta | None:
-        return None if self.seat.snapshot is None else self.seat.snapshot[0]
+    def newest(self) -> ImageMeta | None:
+        return None if self.seat.image is None else self.seat.image[0]
 
     def want(self) -> None:
         if not self._capturing:
@@ -329,78 +329,74 @@ class Process:
     def _capture(self) -> None:
         self._capturing = False
         index = self.machine.index
-        if not self.journal.base_index <= index <= self.journal.last_index or not index:
+        if not self.raft_log.base_index <= index <= self.raft_log.last_index or not index:
             return  # nothing yet, or the state is being replaced
-        membership = self.journal.membership_at(index)
+        membership = self.raft_log.membership_at(index)
         encoded = members.encode(membership)
-        data = _SNAPSHOT_HEAD.pack(membership.index, len(encoded)) + encoded + self.machine.dump()
-        meta = SnapshotMeta(index, self.journal.term_at(index), len(data), _checksum(data))
-        self.seat.snapshot = (meta, data)
-        self.world.trace(f"{self.name}: has a snapshot of {index}")
+        data = _IMAGE_HEAD.pack(membership.index, len(encoded)) + encoded + self.machine.dump()
+        meta = ImageMeta(index, self.raft_log.term_at(index), len(data), _checksum(data))
+        self.seat.image = (meta, data)
+        self.world.trace(f"{self.name}: has a state image of {index}")
 
-    def read(self, snapshot: SnapshotMeta, offset: int, count: int) -> bytes:
-        if self.seat.snapshot is None or self.seat.snapshot[0] != snapshot:
+    def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
+        if self.seat.image is None or self.seat.image[0] != image:
             return b""
-        return self.seat.snapshot[1][offset : offset + count]
+        return self.seat.image[1][offset : offset + count]
 
-    def receive(self, snapshot: SnapshotMeta) -> int:
-        if self.seat.incoming is None or self.seat.incoming[0] != snapshot:
-            self.seat.incoming = (snapshot, b"")
+    def receive(self, image: ImageMeta) -> int:
+        if self.seat.incoming is None or self.seat.incoming[0] != image:
+            self.seat.incoming = (image, b"")
         return len(self.seat.incoming[1])
 
-    def write(self, snapshot: SnapshotMeta, offset: int, data: bytes) -> int:
+    def write(self, image: ImageMeta, offset: int, data: bytes) -> int:
         if self.seat.disk.full:
             raise OSError(28, "no space left on device")
-        at = self.receive(snapshot)
+        at = self.receive(image)
         if offset != at:
             return at
         assert self.seat.incoming is not None
-        self.seat.incoming = (snapshot, self.seat.incoming[1] + data)
+        self.seat.incoming = (image, self.seat.incoming[1] + data)
         return at + len(data)
 
-    def install(self, snapshot: SnapshotMeta) -> None:
-        self.world.trace(f"{self.name}: installs a snapshot of {snapshot.index}")
-        self.world.after(
-            self.rng.random() * self.setting.tuning.background_s, lambda: self.post(lambda: self._prepare(snapshot))
-        )
+    def install(self, image: ImageMeta) -> None:
+        self.world.trace(f"{self.name}: installs a state image of {image.index}")
+        self.world.after(self.rng.random() * self.setting.tuning.background_s, lambda: self.post(lambda: self._prepare(image)))
 
-    def _prepare(self, snapshot: SnapshotMeta) -> None:
-        """Checked, and announced to the journal; then the state is replaced, away from the node's thread."""
+    def _prepare(self, image: ImageMeta) -> None:
+        """Checked, and announced to the log; then the state is replaced, away from the node's thread."""
         assert self.seat.incoming is not None
         data = self.seat.incoming[1]
-        if _checksum(data) != snapshot.checksum:
-            self.world.trace(f"{self.name}: the snapshot is damaged")
+        if _checksum(data) != image.checksum:
+            self.world.trace(f"{self.name}: the state image is damaged")
             self.seat.incoming = None
             self.node.install_failed()
             return
-        set_at, length = _SNAPSHOT_HEAD.unpack_from(data)
-        start = _SNAPSHOT_HEAD.size
+        set_at, length = _IMAGE_HEAD.unpack_from(data)
+        start = _IMAGE_HEAD.size
         membership = members.decode(data[start : start + length], set_at)
         try:
-            self.journal.prepare_reset(snapshot.index, snapshot.term, membership)
+            self.raft_log.prepare_reset(image.index, image.term, membership)
         except ReplicationError as error:
-            self.world.trace(f"{self.name}: the snapshot cannot be installed: {error}")
+            self.world.trace(f"{self.name}: the state image cannot be installed: {error}")
             if isinstance(error, Stopped):
                 self.failure = error
             self.node.install_failed()
             return
         dump = data[start + length :]
-        self.world.after(
-            self.rng.random() * self.setting.tuning.background_s, lambda: self._replace(snapshot, membership, dump)
-        )
+        self.world.after(self.rng.random() * self.setting.tuning.background_s, lambda: self._replace(image, membership, dump))
 
-    def _replace(self, snapshot: SnapshotMeta, membership: Membership, dump: bytes) -> None:
+    def _replace(self, image: ImageMeta, membership: Membership, dump: bytes) -> None:
         if not self.alive:
             return
         assert self.seat.incoming is not None
         self.seat.stored = (dump, dump)
-        self.seat.snapshot, self.seat.incoming = self.seat.incoming, None
+        self.seat.image, self.seat.incoming = self.seat.incoming, None
         self.machine = self.setting.machine_class.load(dump)
-        if self.machine.index != snapshot.index or self.laws.digests.get(snapshot.index) != self.machine.digest:
-            raise Violation(f"{self.name} was given a state of {snapshot.index} that nobody had there")
+        if self.machine.index != image.index or self.laws.digests.get(image.index) != self.machine.digest:
+            raise Violation(f"{self.name} was given a state of {image.index} that nobody had there")
         digest = self.machine.digest
         delay = self.rng.random() * self.setting.tuning.background_s
-        self.world.after(delay, lambda: self.post(lambda: self.node.installed(snapshot, membership, digest)))
+        self.world.after(delay, lambda: self.post(lambda: self.node.installed(image, membership, digest)))
         self._serve_readers()
 
 

@@ -34,7 +34,7 @@ class Outcome:
 
 
 def run_seed(seed: int, *, verbose: bool = False, only: Sequence[str] = (), **classes: Any) -> Outcome:
-    """`only`: faults of these kinds. `classes`: node_class, machine_class, journal_class, for broken nodes."""
+    """`only`: faults of these kinds. `classes`: node_class, machine_class, raft_log_class, for broken nodes."""
     world = World(seed, verbose)
     rng = world.rng("plan")
     outcome = Outcome(seed)

@@ -10,7 +10,7 @@ import uuid
 from dataclasses import dataclass, field
 
 from keelfs.raft.consensus.membership import Member, Membership
-from keelfs.raft.consensus.node import SnapshotMeta
+from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import LogCorrupt, ReplicationError
 from keelfs.raft.log.base import Base, BaseFile
 from keelfs.raft.log.reserve import Reserve
@@ -29,8 +29,8 @@ class Seat:
     generation: int = 0  # how many disks this seat has had
     disk: SimDisk = field(default_factory=SimDisk)
     stored: tuple[bytes, bytes] = (b"", b"")  # dumps of the state: what is synced, what is written
-    snapshot: tuple[SnapshotMeta, bytes] | None = None
-    incoming: tuple[SnapshotMeta, bytes] | None = None
+    image: tuple[ImageMeta, bytes] | None = None
+    incoming: tuple[ImageMeta, bytes] | None = None
     clock_offset: float = 0.0
     process: Process | None = None
     damaged: str = ""  # what was done to this disk, so that it may be refused
@@ -62,7 +62,7 @@ class Seat:
         """An empty disk, prepared to join: another node, in the old one's place."""
         assert self.process is None
         self.generation += 1
-        self.disk, self.stored, self.snapshot, self.incoming, self.damaged = SimDisk(), (b"", b""), None, None, ""
+        self.disk, self.stored, self.image, self.incoming, self.damaged = SimDisk(), (b"", b""), None, None, ""
         self.prepare(Membership())
         self.setting.world.trace(f"{self.name}: has a new disk")
 

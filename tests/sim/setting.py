@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.errors import ReplicationError
-from keelfs.raft.log.journal import Journal, JournalOptions
+from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
 from tests.sim.kv import Command, Machine, Op, Value
@@ -26,8 +26,8 @@ DIRECTORY: Final = "/node"
 CLUSTER_ID: Final = str(uuid.UUID(int=7))
 
 
-def _small_journal() -> JournalOptions:
-    return JournalOptions(WalOptions(FIRST_RECORD + 3072, FIRST_RECORD + 2048), tail_bytes=6000, retain_bytes=1500)
+def _small_raft_log() -> RaftLogOptions:
+    return RaftLogOptions(WalOptions(FIRST_RECORD + 3072, FIRST_RECORD + 2048), tail_bytes=6000, retain_bytes=1500)
 
 
 def _small_flow() -> Flow:
@@ -39,20 +39,20 @@ def _small_flow() -> Flow:
         handed_bytes=3000,
         handed_entries=12,
         promote_lag=8,
-        snapshot_piece_bytes=300,
+        image_piece_bytes=300,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """Small segments, tails and batches, so that a short run trims, catches up by snapshot, and fills queues."""
+    """Small segments, tails and batches, so that a short run trims, catches up by state image, and fills queues."""
 
-    journal: JournalOptions = field(default_factory=_small_journal)
+    raft_log: RaftLogOptions = field(default_factory=_small_raft_log)
     flow: Flow = field(default_factory=_small_flow)
     timing: Timing = field(default_factory=Timing)
     apply_s: float = 0.003  # until a committed entry is applied, at most
     checkpoint_s: float = 0.8  # between two durable states
-    background_s: float = 0.05  # to make or to install a snapshot, at most
+    background_s: float = 0.05  # to make or to install a state image, at most
 
 
 @dataclass
@@ -63,7 +63,7 @@ class Setting:
     tuning: Tuning = field(default_factory=Tuning)
     node_class: type[RaftNode] = RaftNode
     machine_class: type[Machine] = Machine
-    journal_class: type[Journal] = Journal
+    raft_log_class: type[RaftLog] = RaftLog
 
 
 Answer = Value | ReplicationError | str

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.messages import Append, AppendReply, Message, SnapshotPiece
+from keelfs.raft.consensus.messages import Append, AppendReply, ImagePiece, Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.hard_state import HardState
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from tests.sim.kv import Machine, Op
 from tests.sim.run import run_seed
 from tests.sim.test_sim_hazards import figure_8, ghosts, started
@@ -34,7 +34,7 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-class NeverSyncs(Journal):
+class NeverSyncs(RaftLog):
     """Says that everything is durable, and writes nothing."""
 
     @property
@@ -46,14 +46,14 @@ class NeverSyncs(Journal):
         return False
 
 
-class ForgetsVotes(Journal):
+class ForgetsVotes(RaftLog):
     """Keeps term and vote in memory."""
 
     def save_vote(self, term: int, voted_for: str) -> None:
         self._hard_state.state = HardState(term, voted_for)
 
 
-class ChangesVotes(Journal):
+class ChangesVotes(RaftLog):
     def save_vote(self, term: int, voted_for: str) -> None:
         self._hard_state.save(HardState(term, voted_for))
 
@@ -74,7 +74,7 @@ class CommitsByCounting(RaftNode):
 
     def _advance_commit(self) -> None:
         matches = sorted(
-            self.journal.durable_index if name == self.name else self.peers[name].match for name in self.members.voters
+            self.raft_log.durable_index if name == self.name else self.peers[name].match for name in self.members.voters
         )
         index = matches[len(matches) - self.members.quorum]
         if index > self.commit_index:
@@ -94,16 +94,16 @@ class CountsOldAnswers(RaftNode):
 
 class CutsWhatMatches(RaftNode):
     def _take(self, message: Append) -> int | None:
-        journal, prev = self.journal, message.prev_index
-        if message.entries and journal.base_index <= prev < journal.last_index:
-            journal.truncate_after(prev)
+        raft_log, prev = self.raft_log, message.prev_index
+        if message.entries and raft_log.base_index <= prev < raft_log.last_index:
+            raft_log.truncate_after(prev)
         return super()._take(message)
 
 
-class CommitsOnSnapshotPieces(RaftNode):
+class CommitsOnImagePieces(RaftNode):
     def receive(self, sender: str, message: Message) -> None:
-        if isinstance(message, SnapshotPiece):
-            self.commit_index = max(self.commit_index, min(message.index, self.journal.last_index))
+        if isinstance(message, ImagePiece):
+            self.commit_index = max(self.commit_index, min(message.index, self.raft_log.last_index))
         super().receive(sender, message)
 
 
@@ -123,9 +123,9 @@ class ForgetsSessions(Machine):
 
 CRASHES = ("the leader dies", "all nodes die", "a node dies")
 MUTANTS: dict[str, tuple[dict[str, Any], Sequence[str]]] = {
-    "never syncs": ({"journal_class": NeverSyncs}, ()),
-    "forgets votes": ({"journal_class": ForgetsVotes}, (*CRASHES, "a partition")),
-    "votes twice": ({"journal_class": ChangesVotes, "node_class": VotesTwice}, ("the leader is cut off", "a partition")),
+    "never syncs": ({"raft_log_class": NeverSyncs}, ()),
+    "forgets votes": ({"raft_log_class": ForgetsVotes}, (*CRASHES, "a partition")),
+    "votes twice": ({"raft_log_class": ChangesVotes, "node_class": VotesTwice}, ("the leader is cut off", "a partition")),
     "votes for any log": ({"node_class": VotesForAnyLog}, ("the leader is cut off", "a partition", "a process is stopped")),
     "answers before it syncs": ({"node_class": AnswersBeforeItSyncs}, ("power is lost during a write",)),
     "cuts what matches": ({"node_class": CutsWhatMatches}, ()),
@@ -178,15 +178,15 @@ def test_a_scenario_catches_answers_of_old_terms() -> None:
     for seq in range(1, 3):
         cluster.ask("n1", Op("append", "list0", f"new {seq}"), 91, seq)
     cluster.world.run_until(cluster.world.now + 0.05)
-    ahead = replace(late[-1], match=cluster.process("n1").journal.last_index)
+    ahead = replace(late[-1], match=cluster.process("n1").raft_log.last_index)
     cluster.process("n1").on_message("n2", ahead)
     with pytest.raises(Violation, match="durability"):
         cluster.world.run_until(cluster.world.now + 0.1)
 
 
-def test_a_scenario_catches_commits_on_snapshot_pieces() -> None:
+def test_a_scenario_catches_commits_on_image_pieces() -> None:
     with pytest.raises(Violation, match=r"durability|state-machine safety"):
-        ghosts(started(node_class=CommitsOnSnapshotPieces))
+        ghosts(started(node_class=CommitsOnImagePieces))
 
 
 def test_a_scenario_catches_changes_that_do_not_wait() -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.messages import Append, AppendReply, Message, SnapshotPiece
+from keelfs.raft.consensus.messages import Append, AppendReply, ImagePiece, Message
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError
 from tests.raft.faulty_disk import Fault
@@ -48,7 +48,7 @@ def write_until_trimmed(cluster: Cluster, beyond: int) -> None:
     client = cluster.add_client()
     leader = cluster.wait_for_leader()
     for _ in range(400):
-        if leader.journal.base_index > beyond:
+        if leader.raft_log.base_index > beyond:
             return
         cluster.call(Op("append", "list1", "x" * 40), client)
         if leader.machine.index % 10 == 0:
@@ -65,7 +65,7 @@ def test_e1_a_second_change_waits_for_the_first() -> None:
         cluster.admin.change(lambda now, name=name: members.add(now, cluster[name].member), force=True)  # type: ignore[misc]
     answers = cluster.ask("n1", ADD)
     cluster.world.run_until(cluster.world.now + 6)
-    assert len(n1.journal.membership.members) <= 4
+    assert len(n1.raft_log.membership.members) <= 4
     assert not [answer for answer in answers if not isinstance(answer, ReplicationError)]
     assert sum(isinstance(done, Refused) for done in cluster.admin.done) == 2
     assert cluster.call(Op("add", "n1", "1")).answer == 1, "the majority goes on"
@@ -118,11 +118,11 @@ def test_e3_an_old_append_cuts_nothing() -> None:
     cluster.network.partition(["n1", "n2"], ["n3"])
     calls = [cluster.call(ADD) for _ in range(6)]
     n2 = cluster.process("n2")
-    last = n2.journal.last_index
+    last = n2.raft_log.last_index
     for message in seen:
         n2.on_message("n1", message)
     cluster.world.run_until(cluster.world.now + 0.1)
-    assert n2.journal.last_index == last
+    assert n2.raft_log.last_index == last
     cluster["n1"].crash("power")
     cluster.network.heal()
     cluster.elect("n2", 30)
@@ -320,23 +320,23 @@ def test_e13_every_question_has_one_answer_and_every_command_one_effect() -> Non
 
 def lagging(cluster: Cluster, name: str = "n3") -> None:
     """This node is off, and the others' logs begin after its end."""
-    end = cluster.process(name).journal.last_index
+    end = cluster.process(name).raft_log.last_index
     cluster[name].crash("kill")
     write_until_trimmed(cluster, end)
 
 
-def test_e14_a_damaged_snapshot_is_fetched_again_and_never_acknowledged() -> None:
+def test_e14_a_damaged_image_is_fetched_again_and_never_acknowledged() -> None:
     cluster = started()
     lagging(cluster)
     spoilt = 0
 
     def watch(sender: str, receiver: str, message: Message) -> bool:
         nonlocal spoilt
-        if isinstance(message, SnapshotPiece) and message.data and not spoilt:
+        if isinstance(message, ImagePiece) and message.data and not spoilt:
             spoilt += 1
             data = bytes([message.data[0] ^ 1]) + message.data[1:]
             cluster.process(receiver).on_message(
-                sender, SnapshotPiece(message.term, message.index, message.index_term, message.offset, data)
+                sender, ImagePiece(message.term, message.index, message.index_term, message.offset, data)
             )
             return False
         return True
@@ -345,9 +345,9 @@ def test_e14_a_damaged_snapshot_is_fetched_again_and_never_acknowledged() -> Non
     cluster["n3"].start()
     cluster.world.run_until(cluster.world.now + 5)
     assert spoilt == 1
-    assert any("n3: the snapshot is damaged" in line for line in cluster.world.lines)
+    assert any("n3: the state image is damaged" in line for line in cluster.world.lines)
     cluster.heal_and_settle()
-    assert cluster.process("n3").journal.base_index > 5
+    assert cluster.process("n3").raft_log.base_index > 5
 
 
 @pytest.mark.parametrize("how", ["power", "kill"])
@@ -373,8 +373,8 @@ def test_a_crash_at_any_step_of_an_installation(how: str) -> None:
         cluster.heal_and_settle()
 
 
-def test_a_full_disk_when_a_snapshot_was_installed() -> None:
-    """Seed 118: the state was the snapshot's, the log could not follow, and the node went on as if it had."""
+def test_a_full_disk_when_an_image_was_installed() -> None:
+    """Seed 118: the state was the state image's, the log could not follow, and the node went on as if it had."""
     cluster = started()
     lagging(cluster)
     seat = cluster["n3"]
@@ -385,10 +385,10 @@ def test_a_full_disk_when_a_snapshot_was_installed() -> None:
     seat.disk.full = True
     for path in [path for path in seat.disk.names if path.endswith((".spare", "/reserve"))]:
         del seat.disk.names[path]  # nothing was set aside either
-    n3.journal._wal._pool._spare = None
+    n3.raft_log._wal._pool._spare = None
     cluster.world.run_until(cluster.world.now + 2)
     assert n3.alive
-    assert n3.journal.last_index < n3.machine.index, "the log could not follow"
+    assert n3.raft_log.last_index < n3.machine.index, "the log could not follow"
     applied = n3.machine.index
     cluster.call(ADD)
     assert n3.machine.index == applied
@@ -468,7 +468,7 @@ def test_e20_a_node_that_hears_half_of_the_cluster_deposes_nobody() -> None:
     cluster.heal_and_settle()
 
 
-def test_e21_a_snapshot_commits_nothing_that_it_does_not_hold() -> None:
+def test_e21_an_image_commits_nothing_that_it_does_not_hold() -> None:
     cluster = started()
     answers = ghosts(cluster)
     cluster.heal_and_settle()
@@ -477,16 +477,16 @@ def test_e21_a_snapshot_commits_nothing_that_it_does_not_hold() -> None:
 
 
 def ghosts(cluster: Cluster) -> list[list[Answer]]:
-    """Writes of a leader that was cut off; what becomes of them when it is given a snapshot of the next one."""
+    """Writes of a leader that was cut off; what becomes of them when it is given a state image of the next one."""
     n1 = cluster.process("n1")
     cluster.network.isolate("n1")
     answers = [cluster.ask("n1", Op("append", "list0", f"ghost {i}"), 90 + i) for i in range(3)]
     cluster.world.run_until(cluster.world.now + 0.2)
-    end = n1.journal.last_index
+    end = n1.raft_log.last_index
     cluster.elect("n2", 30)
     write_until_trimmed(cluster, end)
     cluster.heal()
-    assert cluster.world.run_while(lambda: n1.journal.base_index <= end, 20)
+    assert cluster.world.run_while(lambda: n1.raft_log.base_index <= end, 20)
     return answers
 
 
@@ -579,7 +579,7 @@ def test_a_clock_that_jumps_an_hour_does_no_harm(name: str, jump: float) -> None
 
 
 def test_clocks_that_are_all_set_back_an_hour_stop_nobody() -> None:
-    """Seed 10716: the leader sent no heartbeat and no snapshot until its clock had caught up with itself."""
+    """Seed 10716: the leader sent no heartbeat and no state image until its clock had caught up with itself."""
     cluster = started()
     for seat in cluster.seats.values():
         seat.clock_offset -= 3600
@@ -592,7 +592,7 @@ def test_clocks_that_are_all_set_back_an_hour_stop_nobody() -> None:
     cluster.heal_and_settle()
 
 
-def test_reads_without_end_do_not_keep_a_follower_from_its_snapshot() -> None:
+def test_reads_without_end_do_not_keep_a_follower_from_its_image() -> None:
     """Seed 10716: an offer waited for a silence of the length of a heartbeat, and every read sent something."""
     cluster = started()
     lagging(cluster)
@@ -600,9 +600,9 @@ def test_reads_without_end_do_not_keep_a_follower_from_its_snapshot() -> None:
     reader = cluster.add_client()
     for _ in range(400):
         cluster.call(READ, reader)
-        if cluster.process("n3").journal.base_index > 5:
+        if cluster.process("n3").raft_log.base_index > 5:
             break
-    assert cluster.process("n3").journal.base_index > 5
+    assert cluster.process("n3").raft_log.base_index > 5
     cluster.heal_and_settle()
 
 
@@ -615,7 +615,7 @@ def test_a_removal_that_was_never_committed_cuts_nobody_off() -> None:
     cluster.network.isolate("n1")
     cluster.admin.change(lambda now: members.remove(now, "n3"), force=True)
     cluster.world.run_until(cluster.world.now + 0.01)
-    assert "n3" not in cluster.process("n1").journal.membership
+    assert "n3" not in cluster.process("n1").raft_log.membership
     cluster.elect("n3", 30)
     cluster.call(ADD)
     cluster.network.heal()

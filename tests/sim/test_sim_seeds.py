@@ -69,11 +69,19 @@ def test_a_seed_is_a_run() -> None:
 
 
 def test_runs_are_not_idle() -> None:
-    """Chance brings about what the simulator is for: elections, snapshots, refused disks, answers in between."""
+    """Chance brings about what the simulator is for: elections, state images, refused disks, answers in between."""
     lines: list[str] = []
     for seed in range(60):
         outcome = run_seed(seed, verbose=True)
         assert not outcome.failure, outcome.report()
         lines += outcome.trace
-    for what in ("leader in term", "installs a snapshot", "other-disk", "admin: changed", "(learner)", "power", "cannot start"):
+    for what in (
+        "leader in term",
+        "installs a state image",
+        "other-disk",
+        "admin: changed",
+        "(learner)",
+        "power",
+        "cannot start",
+    ):
         assert sum(what in line for line in lines) >= 3, f"{what!r} hardly ever happens"

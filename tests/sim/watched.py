@@ -1,4 +1,4 @@
-"""The real Journal, reporting to the laws what is written to disk. It asks the log itself, because the journal may be a
+"""The real RaftLog, reporting to the laws what is written to disk. It asks the log itself, because the log may be a
 mutant.
 """
 
@@ -7,12 +7,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keelfs.raft.consensus.membership import Membership
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import Entry
 from tests.sim.laws import Laws
 
 
-class WatchedJournal(Journal):
+class WatchedRaftLog(RaftLog):
     laws: Laws
     name: str
 
@@ -45,7 +45,7 @@ class WatchedJournal(Journal):
         self.laws.replaced(self.name, index, self._wal.durable_index)
 
 
-def watched(journal_class: type[Journal]) -> type[WatchedJournal]:
-    if journal_class is Journal:
-        return WatchedJournal
-    return type("WatchedMutant", (WatchedJournal, journal_class), {})
+def watched(raft_log_class: type[RaftLog]) -> type[WatchedRaftLog]:
+    if raft_log_class is RaftLog:
+        return WatchedRaftLog
+    return type("WatchedMutant", (WatchedRaftLog, raft_log_class), {})

@@ -1,6 +1,6 @@
 """The source of the state to check, and the target of repairs: a running cluster, or the directory of a stopped node.
 
-A cluster's state is downloaded as a snapshot into a store in a temporary directory, so that the server's process takes no part
+A cluster's state is downloaded as an image into a store in a temporary directory, so that the server's process takes no part
 in the check. This needs twice the size of the state there (TMPDIR sets the place). A stopped single node is recovered as at a
 start, and repairs go into its log.
 """
@@ -16,8 +16,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from keelfs.admin.node.node_directory import explained, install_snapshot, is_node, open_snapshot
-from keelfs.admin.node.snapshot_download import download
+from keelfs.admin.node.image_download import download
+from keelfs.admin.node.node_directory import explained, install_image, is_node, open_image
 from keelfs.admin.node.state_comparison import compare
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -92,9 +92,9 @@ class LiveCluster:
     @contextlib.contextmanager
     def view(self, advance: Advance) -> Iterator[View]:
         with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made:
-            file = Path(made) / "snapshot"
-            download(self._client.save_snapshot(), file, advance=advance)
-            index = install_snapshot(file, Path(made))
+            file = Path(made) / "image"
+            download(self._client.save_image(), file, advance=advance)
+            index = install_image(file, Path(made))
             file.unlink()
             store = LayeredStore.open(Path(made) / STATE_NAME, create=False)
             try:
@@ -103,12 +103,12 @@ class LiveCluster:
                 store.close()
 
     def held_now(self, slices: set[int]) -> set[int]:
-        """Reads only the extents, from a new snapshot of the leader, which is at least as new as any other node."""
+        """Reads only the extents, from a new state image of the leader, which is at least as new as any other node."""
         found: set[int] = set()
         with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made, self._leader() as client:
-            file = Path(made) / "snapshot"
-            download(client.save_snapshot(), file)
-            with open_snapshot(file) as reader:
+            file = Path(made) / "image"
+            download(client.save_image(), file)
+            with open_image(file) as reader:
                 for run in state_stream.decode(reader.chunks()):
                     for key, value in run:
                         if key[:1] == keys.CHUNK:

@@ -24,9 +24,9 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.mirror import mirror_store, node_grant
 from keelfs.admin.node import node_directory
+from keelfs.admin.node.image_download import download
 from keelfs.admin.node.local_plan import holder
 from keelfs.admin.node.node_settings import NodeSettings
-from keelfs.admin.node.snapshot_download import download
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
@@ -36,8 +36,8 @@ from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import mirror
 from keelfs.core.volumes import keep_only
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.raft.image.file import ImageHeader
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.snapshot.snapshot_file import SnapshotHeader
 
 #: Called with the received and the total number of bytes.
 Advance = Callable[[int, int], None]
@@ -102,7 +102,7 @@ def create(
         index = standing.index if standing.mirrors else newest.last
         owner.report_mirror(cluster, made.told_admin, index, newest.now_ns, NODE + made.name if made.tls is not None else "")
 
-    def become_mirror(store: LayeredStore, header: SnapshotHeader) -> None:
+    def become_mirror(store: LayeredStore, header: ImageHeader) -> None:
         here, found = ",".join(addresses), mirror.find(store)
         if found is not None:
             at = found._replace(through=here)
@@ -116,9 +116,9 @@ def create(
                 _write_down(store)
             store.write_anew()
 
-    file = data.with_name(f".{data.name}.snapshot")
+    file = data.with_name(f".{data.name}.image")
     try:
-        download(source.save_snapshot(), file, replace=True, advance=advance)
+        download(source.save_image(), file, replace=True, advance=advance)
         return node_directory.restore(file, data, made, prepare=become_mirror).index
     finally:
         file.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Makes a data directory a cluster node: founding, joining, restoring a snapshot, recovering a lone survivor. Offline.
+"""Makes a data directory a cluster node: founding, joining, restoring a state image, recovering a lone survivor. Offline.
 
 raft (founding.py, survivor.py) and the store perform the steps. This module orders them so that the same command can be
 repeated after a crash or a refusal, and turns errors into messages for users.
@@ -36,6 +36,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError
+from keelfs.raft.image.file import ImageDamaged, ImageHeader, ImageReader
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log import atomic_file
 from keelfs.raft.log import identity as identities
@@ -48,7 +49,6 @@ from keelfs.raft.log.reserve import FILE_NAME as RESERVE_NAME
 from keelfs.raft.offline import survivor
 from keelfs.raft.offline.founding import STATE_NAME, found_cluster, join_cluster
 from keelfs.raft.offline.survivor import Survivor
-from keelfs.raft.snapshot.snapshot_file import SnapshotDamaged, SnapshotHeader, SnapshotReader
 from keelfs.tls.certificates import CertificateError
 from keelfs.tls.contexts import own_principal, server_context
 
@@ -180,16 +180,16 @@ def restore(
     directory: Path,
     made: NodeSettings,
     advance: Callable[[int], None] = lambda size: None,
-    prepare: Callable[[LayeredStore, SnapshotHeader], None] = lambda store, header: None,
-) -> SnapshotHeader:
-    """A new cluster of this node alone, with the state of a snapshot file. Its id is new. Raises ClientError.
+    prepare: Callable[[LayeredStore, ImageHeader], None] = lambda store, header: None,
+) -> ImageHeader:
+    """A new cluster of this node alone, with the state of a state image file. Its id is new. Raises ClientError.
 
     `advance` is told how many bytes have been read since the last time. `prepare` may change the state before it is anybody's.
     """
     check_settings(directory, made)
     disk = RealDisk()
     path = os.fspath(directory)
-    with explained(directory), open_snapshot(file) as reader:
+    with explained(directory), open_image(file) as reader:
         begin_restore(directory)
         for name in (STATE_NAME, "wal"):
             shutil.rmtree(directory / name, ignore_errors=True)
@@ -205,19 +205,19 @@ def restore(
         return header
 
 
-def install_snapshot(file: Path, directory: Path) -> int:
-    """Write the state of a snapshot to a store in `directory`, which does not become a node, and return its index. Raises
+def install_image(file: Path, directory: Path) -> int:
+    """Write the state of a state image to a store in `directory`, which does not become a node, and return its index. Raises
     ClientError."""
-    with explained(directory), open_snapshot(file) as reader:
+    with explained(directory), open_image(file) as reader:
         asyncio.run(_install(directory, reader, lambda size: None, lambda store, header: None))
         return reader.header.index
 
 
 async def _install(
     directory: Path,
-    reader: SnapshotReader,
+    reader: ImageReader,
     advance: Callable[[int], None],
-    prepare: Callable[[LayeredStore, SnapshotHeader], None],
+    prepare: Callable[[LayeredStore, ImageHeader], None],
 ) -> None:
     def chunks() -> Iterator[bytes]:
         for chunk in reader.chunks():
@@ -232,15 +232,15 @@ async def _install(
         store.close()
 
 
-def open_snapshot(file: Path) -> SnapshotReader:
-    """Open a snapshot file. Raises ClientError."""
+def open_image(file: Path) -> ImageReader:
+    """Open a state image file. Raises ClientError."""
     try:
         if not file.is_file():  # the disk's `open` would create it
             raise ClientError(
                 f"{file}: {'it is not a file' if file.exists() else 'there is no such file'}", exit_code=ExitCode.USAGE
             )
-        return SnapshotReader(RealDisk(), os.fspath(file))
-    except SnapshotDamaged as error:
+        return ImageReader(RealDisk(), os.fspath(file))
+    except ImageDamaged as error:
         raise _damaged(error) from error
     except OSError as error:
         raise ClientError(f"cannot read {file}: {error.strerror}") from error
@@ -307,7 +307,7 @@ def _require_no_node(directory: Path) -> None:
 def _require_empty(directory: Path) -> None:
     try:
         if directory.exists() and {path.name for path in directory.iterdir()} - {"lost+found"}:
-            raise ClientError(f"{directory} is not empty; a snapshot is restored into an empty directory")
+            raise ClientError(f"{directory} is not empty; a state image is restored into an empty directory")
     except NotADirectoryError:
         raise ClientError(f"{directory} is not a directory", exit_code=ExitCode.USAGE) from None
 
@@ -337,14 +337,14 @@ def explained(directory: Path) -> Iterator[None]:
         raise ClientError(str(error)) from error
     except LogCorrupt as error:
         raise ClientError(f"the data in {directory} cannot be used: {error}") from error
-    except SnapshotDamaged as error:
+    except ImageDamaged as error:
         raise _damaged(error) from error
     except StoreBusy as error:
         raise ClientError(f"a server runs on {directory}; stop it first") from error
     except (ReplicationError, StoreError) as error:
         raise ClientError(f"{directory}: {error}") from error
     except ValueError as error:
-        raise ClientError(f"the snapshot cannot be used: {error}") from error
+        raise ClientError(f"the state image cannot be used: {error}") from error
     except OSError as error:
         if error.errno in (errno.EBUSY, errno.EAGAIN):
             raise ClientError(f"a server runs on {directory}; stop it first") from error
@@ -352,5 +352,5 @@ def explained(directory: Path) -> Iterator[None]:
         raise ClientError(f"{error.filename or directory}: {error.strerror}", exit_code=code) from error
 
 
-def _damaged(error: SnapshotDamaged) -> ClientError:
-    return ClientError(f"the snapshot is damaged: {error}; use another copy of it")
+def _damaged(error: ImageDamaged) -> ClientError:
+    return ClientError(f"the state image is damaged: {error}; use another copy of it")

@@ -14,7 +14,7 @@ from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgume
 
 app = typer.Typer(help="Save, check and restore the metadata of a whole cluster.", no_args_is_help=True)
 
-FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Snapshot file.")]
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="State image file.")]
 
 
 @app.command("save")
@@ -27,10 +27,10 @@ def save(
     as_json: JsonOption = False,
 ) -> None:
     """Save the metadata of all volumes to a file. The cluster may be in use."""
-    from keelfs.admin.node.snapshot_download import download
+    from keelfs.admin.node.image_download import download
 
     with asked(server, admin_at) as client, byte_progress("saving") as advance:
-        saved = download(client.save_snapshot(), file, replace=force, advance=advance)
+        saved = download(client.save_image(), file, replace=force, advance=advance)
     if as_json:
         emit_json({"file": str(file), "index": saved.index, "size": saved.size, "checksum": saved.checksum})
     else:
@@ -38,11 +38,11 @@ def save(
 
 
 def describe(file: Path) -> dict[str, Any]:
-    """A snapshot file as JSON (schema in docs/reference/json.md); all of it is read and checked. Raises ClientError."""
-    from keelfs.admin.node.node_directory import open_snapshot
-    from keelfs.admin.node.snapshot_download import inspect
+    """A state image file as JSON (schema in docs/reference/json.md); all of it is read and checked. Raises ClientError."""
+    from keelfs.admin.node.image_download import inspect
+    from keelfs.admin.node.node_directory import open_image
 
-    with open_snapshot(file) as reader:
+    with open_image(file) as reader:
         header, size = reader.header, reader.size
     with byte_progress("checking", size) as advance:
         checked = inspect(file, lambda count: advance(count, size))
@@ -62,7 +62,7 @@ def describe(file: Path) -> dict[str, Any]:
 
 @app.command("show")
 def show(file: FileArgument, as_json: JsonOption = False) -> None:
-    """Check a snapshot file and describe it."""
+    """Check a state image file and describe it."""
     facts = describe(file)
     if as_json:
         emit_json(facts)
@@ -78,7 +78,7 @@ def show(file: FileArgument, as_json: JsonOption = False) -> None:
 @app.command("restore")
 @grouped
 def restore(file: FileArgument, data: DataOption, at: NodeAddresses, access: NodeAccess) -> None:
-    """Create a cluster from a snapshot. An empty directory becomes its first node."""
+    """Create a cluster from a state image. An empty directory becomes its first node."""
     from keelfs.admin.node import node_directory
 
     made = settings_given(at, access)
@@ -89,4 +89,4 @@ def restore(file: FileArgument, data: DataOption, at: NodeAddresses, access: Nod
         f"{data} is node {at.name}, the first of a new cluster with everything up to index {header.index}; start it with: "
         f"{command('server', '--data', data)}"
     )
-    advise_fsck("snapshot", "URL")
+    advise_fsck("state image", "URL")

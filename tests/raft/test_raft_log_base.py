@@ -11,7 +11,7 @@ import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from journal_harness import DIRECTORY, membership
+from raft_log_harness import DIRECTORY, membership
 
 from keelfs.raft.consensus.membership import ADDRESS_MAX, MEMBERS_MAX, Member, Membership
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
-from journal_harness import DIRECTORY, IDENTITY, OPTIONS, WAL, add, change, entry, fill, membership, opened
+from raft_log_harness import DIRECTORY, IDENTITY, OPTIONS, WAL, add, change, entry, fill, membership, opened
 
 from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.peer.peer_book import PeerBook
 
@@ -45,29 +45,29 @@ def fill_up(directory: Path) -> None:
 @pytest.mark.fuse
 def test_a_node_on_a_full_disk_votes_and_trims(small_disk: Path) -> None:
     directory = small_disk / "node"
-    journal = Journal.open(directory, OPTIONS, identity=IDENTITY, state_index=0, housekeeper=InlineHousekeeper())
-    journal.save_vote(1, "n1")
-    add(journal, change(1, 1, "n1"))
+    raft_log = RaftLog.open(directory, OPTIONS, identity=IDENTITY, state_index=0, housekeeper=InlineHousekeeper())
+    raft_log.save_vote(1, "n1")
+    add(raft_log, change(1, 1, "n1"))
     with contextlib.suppress(Refused):
         for _ in range(30):
-            fill(journal, 1)
+            fill(raft_log, 1)
             fill_up(small_disk)
-    last = journal.last_index
+    last = raft_log.last_index
     assert PeerBook.open(RealDisk(), str(directory)).start == 1
     fill_up(small_disk)
     with pytest.raises(OSError, match="No space left"):
         (directory / "more").write_bytes(b"x")
     for term in range(2, 40):
-        journal.save_vote(term, "n2" if term % 2 else "")
-    journal.trim(last)
-    assert journal.base_index > 1
-    journal.close()
+        raft_log.save_vote(term, "n2" if term % 2 else "")
+    raft_log.trim(last)
+    assert raft_log.base_index > 1
+    raft_log.close()
     fill_up(small_disk)
-    journal = Journal.open(directory, OPTIONS, identity=IDENTITY, state_index=last, housekeeper=InlineHousekeeper())
+    raft_log = RaftLog.open(directory, OPTIONS, identity=IDENTITY, state_index=last, housekeeper=InlineHousekeeper())
     assert PeerBook.open(RealDisk(), str(directory)).start == 2
-    assert (journal.term, journal.voted_for, journal.last_index) == (39, "n2", last)
-    assert journal.membership == membership("n1", index=1)
-    journal.close()
+    assert (raft_log.term, raft_log.voted_for, raft_log.last_index) == (39, "n2", last)
+    assert raft_log.membership == membership("n1", index=1)
+    raft_log.close()
 
 
 @pytest.mark.fuse
@@ -98,12 +98,12 @@ def test_the_space_is_taken_back_as_soon_as_there_is_some() -> None:
 def test_a_vote_is_saved_although_the_first_attempt_found_no_space() -> None:
     for at in range(1, 5):
         disk = FaultyDisk()
-        journal = opened(disk)
+        raft_log = opened(disk)
         disk.plan(at, Fault.NO_SPACE)
-        journal.save_vote(3, "n2")
-        add(journal, entry(1, 3))
-        journal = opened(disk.killed(), 1)
-        assert (journal.term, journal.voted_for) == (3, "n2")
+        raft_log.save_vote(3, "n2")
+        add(raft_log, entry(1, 3))
+        raft_log = opened(disk.killed(), 1)
+        assert (raft_log.term, raft_log.voted_for) == (3, "n2")
 
 
 def test_a_vote_that_is_read_on_a_full_disk_is_settled_all_the_same() -> None:
@@ -136,7 +136,7 @@ def test_a_vote_that_is_read_on_a_full_disk_is_settled_all_the_same() -> None:
 def test_a_node_starts_without_space_for_a_reserve() -> None:
     disk = FaultyDisk()
     disk.plan(1, Fault.NO_SPACE)
-    journal = opened(disk)
-    journal.save_vote(1, "n1")
+    raft_log = opened(disk)
+    raft_log.save_vote(1, "n1")
     assert "reserve" in disk.list(DIRECTORY)
-    assert journal._options.wal is WAL
+    assert raft_log._options.wal is WAL

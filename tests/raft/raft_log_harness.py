@@ -1,4 +1,4 @@
-"""A journal on a disk in memory, with the state machine that belongs to it, small enough that a few entries fill a segment."""
+"""A log on a disk in memory, with the state machine that belongs to it, small enough that a few entries fill a segment."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.membership import Member, Membership
 from keelfs.raft.log.identity import Identity
-from keelfs.raft.log.journal import Journal, JournalOptions
+from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
@@ -20,11 +20,11 @@ from keelfs.raft.log.wal import WalOptions
 DIRECTORY = "/node"
 IDENTITY = Identity(str(uuid.UUID(int=1)), str(uuid.UUID(int=2)))
 WAL = WalOptions(segment_bytes=FIRST_RECORD + 512, first_segment_bytes=FIRST_RECORD + 512)
-OPTIONS = JournalOptions(wal=WAL, tail_bytes=2000, retain_bytes=0)
+OPTIONS = RaftLogOptions(wal=WAL, tail_bytes=2000, retain_bytes=0)
 
 
-def opened(disk: FaultyDisk, state_index: int = 0, options: JournalOptions = OPTIONS, identity: Identity = IDENTITY) -> Journal:
-    return Journal.open(
+def opened(disk: FaultyDisk, state_index: int = 0, options: RaftLogOptions = OPTIONS, identity: Identity = IDENTITY) -> RaftLog:
+    return RaftLog.open(
         DIRECTORY, options, disk=disk, identity=identity, state_index=state_index, housekeeper=InlineHousekeeper()
     )
 
@@ -46,21 +46,21 @@ def change(index: int, term: int, *names: str) -> Entry:
     return Entry(index, term, members.encode(membership(*names)), MEMBERSHIP)
 
 
-def add(journal: Journal, *entries: Entry) -> None:
+def add(raft_log: RaftLog, *entries: Entry) -> None:
     """Append and sync one by one."""
     for each in entries:
-        journal.append([each])
-        journal.sync()
+        raft_log.append([each])
+        raft_log.sync()
 
 
-def fill(journal: Journal, count: int, size: int = 40) -> None:
+def fill(raft_log: RaftLog, count: int, size: int = 40) -> None:
     for _ in range(count):
-        add(journal, entry(journal.last_index + 1, journal.term, size))
+        add(raft_log, entry(raft_log.last_index + 1, raft_log.term, size))
 
 
-def contents(journal: Journal) -> list[Entry]:
+def contents(raft_log: RaftLog) -> list[Entry]:
     found: list[Entry] = []
-    while more := journal.entries(journal.first_index + len(found), 1000):
+    while more := raft_log.entries(raft_log.first_index + len(found), 1000):
         found += more
     return found
 

@@ -1,4 +1,4 @@
-"""Hazards E4 to E9 of stock pysyncobj, as they were found there, on this journal (docs/internals/raft.md lists them all)."""
+"""Hazards E4 to E9 of stock pysyncobj, as they were found there, on this log (docs/internals/raft.md lists them all)."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from dataclasses import replace
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, MemoryFile, PowerLoss
-from journal_harness import DIRECTORY, OPTIONS, add, change, contents, entry, fill, membership, opened, power_losses
+from raft_log_harness import DIRECTORY, OPTIONS, add, change, contents, entry, fill, membership, opened, power_losses
 
 from keelfs.raft.errors import LogCorrupt
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 
 
-def node(disk: FaultyDisk, entries: int) -> Journal:
-    """A journal with that many entries, one sync each, the third of which sets the members."""
-    journal = opened(disk)
-    journal.save_vote(2, "n1")
-    add(journal, entry(1), entry(2), change(3, 1, "n1", "n2"))
-    fill(journal, entries - 3)
-    return journal
+def node(disk: FaultyDisk, entries: int) -> RaftLog:
+    """A log with that many entries, one sync each, the third of which sets the members."""
+    raft_log = opened(disk)
+    raft_log.save_vote(2, "n1")
+    add(raft_log, entry(1), entry(2), change(3, 1, "n1", "n2"))
+    fill(raft_log, entries - 3)
+    return raft_log
 
 
 def expected(first: int, last: int) -> list[object]:
@@ -32,28 +32,28 @@ def wal_files(disk: FaultyDisk) -> list[MemoryFile]:
 
 
 def test_e4_a_clean_restart_after_compaction_loses_nothing() -> None:
-    """Stock: with a journal file and no dump file, compaction trims the file, and 200 acknowledged entries are 0."""
+    """Stock: with a log file and no dump file, compaction trims the file, and 200 acknowledged entries are 0."""
     disk = FaultyDisk()
-    journal = node(disk, 200)
-    journal.trim(150)
-    journal.close()
-    journal = opened(disk, 150)
-    assert 100 < journal.base_index <= 150
-    assert contents(journal) == expected(journal.first_index, 200)
-    assert journal.membership == membership("n1", "n2", index=3)
+    raft_log = node(disk, 200)
+    raft_log.trim(150)
+    raft_log.close()
+    raft_log = opened(disk, 150)
+    assert 100 < raft_log.base_index <= 150
+    assert contents(raft_log) == expected(raft_log.first_index, 200)
+    assert raft_log.membership == membership("n1", "n2", index=3)
 
 
 def test_e4_a_log_that_lacks_what_the_state_needs_is_refused() -> None:
     disk = FaultyDisk()
-    journal = node(disk, 200)
-    journal.trim(150)
-    journal.close()
+    raft_log = node(disk, 200)
+    raft_log.trim(150)
+    raft_log.close()
     with pytest.raises(LogCorrupt, match="those between are missing"):
         opened(disk, 50)
 
 
 def test_e5_a_state_ahead_of_the_log_never_clears_the_log() -> None:
-    """Stock: acknowledged to 101, dump and journal differ after a crash, the journal is cleared and the log ends at 51."""
+    """Stock: acknowledged to 101, dump and log differ after a crash, the log is cleared and the log ends at 51."""
     disk = FaultyDisk()
     node(disk, 51).close()
     before = {path: bytes(file.cached) for path, file in disk.names.items() if path.endswith(".wal")}
@@ -66,8 +66,8 @@ def test_e5_a_state_ahead_of_the_log_never_clears_the_log() -> None:
 def test_e5_a_state_behind_the_log_replays_the_rest() -> None:
     disk = FaultyDisk()
     node(disk, 101).close()
-    journal = opened(disk, 51)
-    assert list(journal.entries(52, 1 << 20)) == expected(52, 101)
+    raft_log = opened(disk, 51)
+    assert list(raft_log.entries(52, 1 << 20)) == expected(52, 101)
 
 
 def test_e6_a_kill_during_compaction_loses_nothing() -> None:
@@ -75,11 +75,11 @@ def test_e6_a_kill_during_compaction_loses_nothing() -> None:
 
     def make() -> FaultyDisk:
         disk = FaultyDisk()
-        journal = opened(disk, options=replace(OPTIONS, retain_bytes=1 << 20))
-        journal.save_vote(2, "n1")
-        add(journal, entry(1), entry(2), change(3, 1, "n1", "n2"))
-        fill(journal, 37)
-        journal.close()
+        raft_log = opened(disk, options=replace(OPTIONS, retain_bytes=1 << 20))
+        raft_log.save_vote(2, "n1")
+        add(raft_log, entry(1), entry(2), change(3, 1, "n1", "n2"))
+        fill(raft_log, 37)
+        raft_log.close()
         return disk
 
     def compact(disk: FaultyDisk) -> None:
@@ -87,10 +87,10 @@ def test_e6_a_kill_during_compaction_loses_nothing() -> None:
 
     bases = set()
     for what, disk in power_losses(make, compact):
-        journal = opened(disk, 30)
-        assert contents(journal)[-10:] == expected(31, 40), what
-        assert journal.membership == membership("n1", "n2", index=3), what
-        bases.add(journal.base_index)
+        raft_log = opened(disk, 30)
+        assert contents(raft_log)[-10:] == expected(31, 40), what
+        assert raft_log.membership == membership("n1", "n2", index=3), what
+        bases.add(raft_log.base_index)
     assert len(bases) > 1
 
 
@@ -120,10 +120,10 @@ def test_e7_no_flipped_bit_is_read_as_an_entry() -> None:
             with pytest.raises(LogCorrupt):
                 opened(copy.deepcopy(disk), 12)
             try:
-                journal = opened(disk, 5)
+                raft_log = opened(disk, 5)
             except LogCorrupt:
                 continue
-            assert contents(journal) == written[:-1]
+            assert contents(raft_log) == written[:-1]
             cut += 1
     assert cut > 5
 
@@ -131,14 +131,14 @@ def test_e7_no_flipped_bit_is_read_as_an_entry() -> None:
 def test_e7_a_torn_batch_is_cut_to_a_prefix_that_was_never_acknowledged() -> None:
     for seed in range(60):
         disk = FaultyDisk()
-        journal = node(disk, 10)
+        raft_log = node(disk, 10)
         batch = [entry(index, 2, 300) for index in range(11, 17)]
-        journal.append(batch)
+        raft_log.append(batch)
         disk.plan(1, Fault.POWER)
         with pytest.raises(PowerLoss):
-            journal.sync()
-        journal = opened(disk.rebooted(random.Random(seed)), 10)
-        found = list(journal.entries(11, 1 << 20))
+            raft_log.sync()
+        raft_log = opened(disk.rebooted(random.Random(seed)), 10)
+        found = list(raft_log.entries(11, 1 << 20))
         assert found == batch[: len(found)], seed
 
 
@@ -147,42 +147,42 @@ def test_e8_a_vote_is_never_cast_twice() -> None:
 
     def make() -> FaultyDisk:
         disk = FaultyDisk()
-        journal = opened(disk)
-        journal.save_vote(7, "")
-        journal.close()
+        raft_log = opened(disk)
+        raft_log.save_vote(7, "")
+        raft_log.close()
         return disk
 
     answered: list[str] = []
 
     def vote(disk: FaultyDisk) -> None:
         answered.clear()
-        journal = opened(disk)
-        journal.save_vote(7, "n2")
+        raft_log = opened(disk)
+        raft_log.save_vote(7, "n2")
         answered.append("n2")
-        journal.save_vote(8, "n3")
+        raft_log.save_vote(8, "n3")
         answered.append("n3")
-        fill(journal, 1)
+        fill(raft_log, 1)
 
     for what, disk in power_losses(make, vote):
-        journal = opened(disk)
+        raft_log = opened(disk)
         if answered == ["n2"]:
-            assert (journal.term, journal.voted_for) in ((7, "n2"), (8, "n3")), what
+            assert (raft_log.term, raft_log.voted_for) in ((7, "n2"), (8, "n3")), what
         elif answered:
-            assert (journal.term, journal.voted_for) == (8, "n3"), what
+            assert (raft_log.term, raft_log.voted_for) == (8, "n3"), what
         with pytest.raises(ValueError, match="take back"):
-            journal.save_vote(journal.term if journal.voted_for else 6, "n1")
+            raft_log.save_vote(raft_log.term if raft_log.voted_for else 6, "n1")
 
 
 @pytest.mark.parametrize("damage", ["empty", "missing", "flipped", "old"])
 def test_e8_a_lost_or_damaged_vote_keeps_the_node_down(damage: str) -> None:
     """Stock: an unreadable file becomes term 0 without a vote, silently."""
     disk = FaultyDisk()
-    journal = opened(disk)
-    journal.save_vote(1, "n2")
+    raft_log = opened(disk)
+    raft_log.save_vote(1, "n2")
     old = bytes(disk.names[f"{DIRECTORY}/hard_state"].cached)
-    journal.save_vote(2, "n1")
-    fill(journal, 20)
-    journal.close()
+    raft_log.save_vote(2, "n1")
+    fill(raft_log, 20)
+    raft_log.close()
     file = disk.names[f"{DIRECTORY}/hard_state"]
     if damage == "empty":
         file.cached.clear()
@@ -199,22 +199,22 @@ def test_e8_a_lost_or_damaged_vote_keeps_the_node_down(damage: str) -> None:
 def test_e9_no_commit_index_is_believed_beyond_what_the_log_has() -> None:
     """Stock: a commit index of 100 beside a log of 3 makes a new leader acknowledge without any replication."""
     disk = FaultyDisk()
-    journal = node(disk, 10)
-    journal.setRaftCommitIndex(100)
-    journal.onOneSecondTimer()
-    assert journal.getRaftCommitIndex() == 0
-    journal.close()
-    journal = opened(disk, 3)
-    assert journal.getRaftCommitIndex() == 0
-    journal.trim(10)
-    assert journal.getRaftCommitIndex() == journal.base_index == 5
-    journal.reset(50, 2, membership("n1", index=3))
-    assert journal.getRaftCommitIndex() == 50
+    raft_log = node(disk, 10)
+    raft_log.setRaftCommitIndex(100)
+    raft_log.onOneSecondTimer()
+    assert raft_log.getRaftCommitIndex() == 0
+    raft_log.close()
+    raft_log = opened(disk, 3)
+    assert raft_log.getRaftCommitIndex() == 0
+    raft_log.trim(10)
+    assert raft_log.getRaftCommitIndex() == raft_log.base_index == 5
+    raft_log.reset(50, 2, membership("n1", index=3))
+    assert raft_log.getRaftCommitIndex() == 50
 
 
 def test_e9_entries_that_are_not_durable_are_not_counted() -> None:
     disk = FaultyDisk()
-    journal = node(disk, 10)
-    journal.append([entry(11, 2)])
-    assert (journal.last_index, journal.durable_index) == (11, 10)
+    raft_log = node(disk, 10)
+    raft_log.append([entry(11, 2)])
+    assert (raft_log.last_index, raft_log.durable_index) == (11, 10)
     assert opened(disk.killed(), 10).last_index == 10

@@ -1,11 +1,11 @@
-"""The journal against a model that is a list, with faults of the disk at random moments, found and shrunk by Hypothesis.
+"""The log against a model that is a list, with faults of the disk at random moments, found and shrunk by Hypothesis.
 
 The model knows what the log holds since it last began anew and how much of that was synced. When a fault ends the process, it
 knows what may be found afterwards: what was there before the operation, what the operation makes, or, of a sync, a prefix. The
-state machine is an index that only grows and is always durable: the journal must never make it unusable.
+state machine is an index that only grows and is always durable: the log must never make it unusable.
 
-What a cluster rules out is not tried: of one index and term there is one history. So entries have even terms, and snapshots of
-another history have odd ones; and a state never comes to the place of such a snapshot by the log.
+What a cluster rules out is not tried: of one index and term there is one history. So entries have even terms, and images of
+another history have odd ones; and a state never comes to the place of such a state image by the log.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from faulty_disk import Fault, FaultyDisk, PowerLoss
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from journal_harness import OPTIONS as USUAL
-from journal_harness import change, entry, membership, opened
+from raft_log_harness import OPTIONS as USUAL
+from raft_log_harness import change, entry, membership, opened
 
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.base import Installation
-from keelfs.raft.log.journal import Journal
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MEMBERSHIP, NOOP, Entry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
@@ -79,34 +79,38 @@ class Model:
             return state
         return replace(state, start=index, start_term=term, start_members=then, history=(), durable=index, trimmed=index)
 
-    def differs(self, journal: Journal) -> str:
-        """In what the journal is not as the model says; empty when it is."""
-        base = journal.base_index
+    def differs(self, raft_log: RaftLog) -> str:
+        """In what the log is not as the model says; empty when it is."""
+        base = raft_log.base_index
         if not self.start <= base <= max(self.start, self.trimmed):
             return f"it begins after {base}"
         held = self.history[base - self.start :]
         found: list[Entry] = []
-        while more := journal.entries(base + 1 + len(found), 300):
+        while more := raft_log.entries(base + 1 + len(found), 300):
             found += more
         if tuple(found) != held:
             return f"it holds {found}"
-        if (journal.term, journal.voted_for) != (self.term, self.vote):
-            return f"term and vote are {journal.term}, {journal.voted_for}"
-        if (journal.last_index, journal.durable_index, journal.last_term) != (self.last, self.durable, self.term_at(self.last)):
-            return f"it ends with {journal.last_index} of term {journal.last_term}, {journal.durable_index} is durable"
-        if [journal.term_at(i) for i in range(base, self.last + 1)] != [self.term_at(i) for i in range(base, self.last + 1)]:
+        if (raft_log.term, raft_log.voted_for) != (self.term, self.vote):
+            return f"term and vote are {raft_log.term}, {raft_log.voted_for}"
+        if (raft_log.last_index, raft_log.durable_index, raft_log.last_term) != (
+            self.last,
+            self.durable,
+            self.term_at(self.last),
+        ):
+            return f"it ends with {raft_log.last_index} of term {raft_log.last_term}, {raft_log.durable_index} is durable"
+        if [raft_log.term_at(i) for i in range(base, self.last + 1)] != [self.term_at(i) for i in range(base, self.last + 1)]:
             return "it has other terms"
-        if any(journal.membership_at(index) != self.members_at(index) for index in range(self.state, self.last + 1)):
+        if any(raft_log.membership_at(index) != self.members_at(index) for index in range(self.state, self.last + 1)):
             return "it has other members"
-        return "" if journal.membership == self.members_at(self.last) else f"the members are {journal.membership}"
+        return "" if raft_log.membership == self.members_at(self.last) else f"the members are {raft_log.membership}"
 
 
-class JournalMachine(RuleBasedStateMachine):
+class RaftLogMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.disk, self.model = FaultyDisk(), Model()
         self.rng = random.Random(0)
-        self.journal = opened(self.disk, 0, OPTIONS)
+        self.raft_log = opened(self.disk, 0, OPTIONS)
 
     @initialize(count=st.integers(0, 12))
     def begin(self, count: int) -> None:
@@ -114,7 +118,7 @@ class JournalMachine(RuleBasedStateMachine):
         self.write(["data"] * count, 1)
 
     def attempt(self, action: Callable[[], object], refused: Model, *outcomes: Model) -> None:
-        """Do it; `refused` holds when the journal refuses, the last outcome when it succeeds, any after a crash."""
+        """Do it; `refused` holds when the log refuses, the last outcome when it succeeds, any after a crash."""
         try:
             action()
         except Refused:
@@ -132,13 +136,13 @@ class JournalMachine(RuleBasedStateMachine):
         self.reboot()
         self.disk.plan(self.rng.randrange(12), self.rng.choice(list(Fault)), self.rng.random())
         try:
-            self.journal = opened(self.disk, state, OPTIONS)
+            self.raft_log = opened(self.disk, state, OPTIONS)
         except (PowerLoss, Stopped, Refused, OSError):
             self.reboot()
-            self.journal = opened(self.disk, state, OPTIONS)
+            self.raft_log = opened(self.disk, state, OPTIONS)
         self.disk.plan(0, Fault.POWER)
         found = [outcome.crashed() for outcome in outcomes]
-        wrong = [outcome.differs(self.journal) for outcome in found]
+        wrong = [outcome.differs(self.raft_log) for outcome in found]
         assert "" in wrong, wrong
         self.model = found[wrong.index("")]
 
@@ -156,7 +160,7 @@ class JournalMachine(RuleBasedStateMachine):
         if ahead == 0 and model.vote:
             vote = model.vote
         saved = replace(model, term=model.term + ahead, vote=vote)
-        self.attempt(lambda: self.journal.save_vote(saved.term, vote), model, model, saved)
+        self.attempt(lambda: self.raft_log.save_vote(saved.term, vote), model, model, saved)
 
     @rule(
         kinds=KIND_LISTS,
@@ -174,21 +178,21 @@ class JournalMachine(RuleBasedStateMachine):
                 batch.append(Entry(index, term, b"", NOOP))
             else:
                 batch.append(change(index, term, *NAMES[:count]))
-        self.journal.append(batch)
+        self.raft_log.append(batch)
         self.model = replace(model, history=(*model.history, *batch))
 
     @rule()
     def sync(self) -> None:
         model = self.model
         prefixes = [replace(model.cut(index), durable=index) for index in range(model.durable, model.last)]
-        self.attempt(self.journal.sync, model.crashed(), *prefixes, model.synced())
+        self.attempt(self.raft_log.sync, model.crashed(), *prefixes, model.synced())
 
     @rule(kinds=KIND_LISTS, count=st.integers(1, 3))
     def write(self, kinds: list[str], count: int) -> None:
         """Each in a sync of its own: what there is to trim, to cut and to replace."""
-        journal = self.journal
+        raft_log = self.raft_log
         for kind in kinds:
-            if self.journal is not journal:
+            if self.raft_log is not raft_log:
                 return
             self.append([kind], 0, 30, count)
             self.sync()
@@ -196,11 +200,11 @@ class JournalMachine(RuleBasedStateMachine):
     @rule(back=st.integers(0, 12))
     def truncate(self, back: int) -> None:
         model = self.model
-        index = max(model.last - back, model.state, self.journal.base_index)
-        self.attempt(lambda: self.journal.truncate_after(index), model, model, model.cut(index))
+        index = max(model.last - back, model.state, self.raft_log.base_index)
+        self.attempt(lambda: self.raft_log.truncate_after(index), model, model, model.cut(index))
 
     def apply(self, ahead: int) -> None:
-        pending = self.journal._base.value.pending
+        pending = self.raft_log._base.value.pending
         state = min(self.model.state + ahead, self.model.durable)
         if not (pending and pending.index == state and pending.term % 2):
             self.model = replace(self.model, state=state)
@@ -211,7 +215,7 @@ class JournalMachine(RuleBasedStateMachine):
         model = self.model
         index = max(model.state - back, 0)
         trimmed = replace(model, trimmed=max(model.trimmed, index))
-        self.attempt(lambda: self.journal.trim(index), trimmed, trimmed)
+        self.attempt(lambda: self.raft_log.trim(index), trimmed, trimmed)
 
     @rule(
         ahead=st.sampled_from([1, 1, 2, 2, 5, 5, 30]),
@@ -219,8 +223,8 @@ class JournalMachine(RuleBasedStateMachine):
         count=st.integers(0, 3),
         ending=st.sampled_from(["install", "install", "cancel", "forget"]),
     )
-    def snapshot(self, ahead: int, agree: bool, count: int, ending: str) -> None:
-        model, journal = self.model, self.journal
+    def image(self, ahead: int, agree: bool, count: int, ending: str) -> None:
+        model, raft_log = self.model, self.raft_log
         index = model.state + ahead
         if agree and index <= model.last:
             term, then = model.term_at(index), model.members_at(index)
@@ -228,16 +232,16 @@ class JournalMachine(RuleBasedStateMachine):
             term, then = model.term - 1, membership(*NAMES[:count], index=index - ahead // 2)
         place = (index, term, then)
         if ending != "install":
-            self.attempt(lambda: journal.prepare_reset(*place), model, model)
-            if ending == "cancel" and self.journal is journal:
-                self.attempt(journal.cancel_reset, model, model)
+            self.attempt(lambda: raft_log.prepare_reset(*place), model, model)
+            if ending == "cancel" and self.raft_log is raft_log:
+                self.attempt(raft_log.cancel_reset, model, model)
             return
         installed = model.installed(*place)
-        self.attempt(lambda: journal.prepare_reset(*place), model, model)
-        if self.journal is not journal or journal._base.value.pending != Installation(*place):
+        self.attempt(lambda: raft_log.prepare_reset(*place), model, model)
+        if self.raft_log is not raft_log or raft_log._base.value.pending != Installation(*place):
             return
         for _ in range(3):
-            self.attempt(lambda: journal.reset(*place), model, installed)
+            self.attempt(lambda: raft_log.reset(*place), model, installed)
             if self.model is not model:
                 return
         raise AssertionError("a reset must succeed once there is space")
@@ -245,9 +249,9 @@ class JournalMachine(RuleBasedStateMachine):
     @rule()
     def reopen(self) -> None:
         model = self.model
-        self.journal.close()
+        self.raft_log.close()
         try:
-            self.journal = opened(self.disk, model.state, OPTIONS)
+            self.raft_log = opened(self.disk, model.state, OPTIONS)
         except (PowerLoss, Stopped, Refused, OSError):
             self.crash(model)
         else:
@@ -258,12 +262,12 @@ class JournalMachine(RuleBasedStateMachine):
         self.crash(self.model)
 
     @invariant()
-    def the_journal_is_as_the_model_says(self) -> None:
-        assert self.model.differs(self.journal) == ""
-        assert self.journal.dirty == (self.model.last > self.model.durable)
-        assert self.journal._tail.size_bytes <= OPTIONS.tail_bytes
+    def the_raft_log_is_as_the_model_says(self) -> None:
+        assert self.model.differs(self.raft_log) == ""
+        assert self.raft_log.dirty == (self.model.last > self.model.durable)
+        assert self.raft_log._tail.size_bytes <= OPTIONS.tail_bytes
 
 
-JournalMachine.TestCase.settings = settings(max_examples=120, stateful_step_count=30, deadline=None, print_blob=True)
-TestJournal = JournalMachine.TestCase
-TestJournal.pytestmark = [pytest.mark.timeout(900)]  # a failure takes Hypothesis minutes to make small
+RaftLogMachine.TestCase.settings = settings(max_examples=120, stateful_step_count=30, deadline=None, print_blob=True)
+TestRaftLog = RaftLogMachine.TestCase
+TestRaftLog.pytestmark = [pytest.mark.timeout(900)]  # a failure takes Hypothesis minutes to make small

@@ -1,14 +1,14 @@
-"""The snapshots of a node: created when a follower needs one, sent piece by piece, received and installed.
+"""The state images of a node: created when a follower needs one, sent piece by piece, received and installed.
 
-One directory, `snapshots`, holds the newest complete snapshot and at most one that is being received. Rules:
-- Snapshots are made only on demand: trimming the log depends on the durable state, not on a snapshot.
+One directory, `images`, holds the newest complete state image and at most one that is being received. Rules:
+- State images are made only on demand: trimming the log depends on the durable state, not on a state image.
 - Worker threads make and verify files and replace the state. The node calls `newest`, `read`, `receive` and `write`, which do
   one small file operation each.
-- An installation is first recorded in the journal (Journal.prepare_reset), so that a crash in the middle can be told from
+- An installation is first recorded in the log (RaftLog.prepare_reset), so that a crash in the middle can be told from
   damage. After ValueError and OSError from the state machine the old state is in place; any other error stops the node, because
   it is unknown which state is there.
 
-Not here: the file's format (snapshot_file.py), when to offer or to take a snapshot (node.py).
+Not here: the file's format (image/file.py), when to offer or to take a state image (node.py).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from keelfs.raft.errors import ReplicationError, Stopped
-from keelfs.raft.snapshot.snapshot_file import (
-    IncomingSnapshot,
-    SnapshotDamaged,
-    SnapshotHeader,
-    SnapshotReader,
+from keelfs.raft.image.file import (
+    ImageDamaged,
+    ImageHeader,
+    ImageReader,
+    IncomingImage,
     file_name,
     sweep,
     write,
@@ -38,30 +38,30 @@ if TYPE_CHECKING:
 
     from keelfs.raft.api import StateMachine
     from keelfs.raft.consensus.membership import Membership
-    from keelfs.raft.consensus.messages import SnapshotMeta
+    from keelfs.raft.consensus.messages import ImageMeta
     from keelfs.raft.log.disk import Disk
     from keelfs.raft.log.identity import Identity
 
 log = logging.getLogger(__name__)
 
-DIRECTORY: Final = "snapshots"
+DIRECTORY: Final = "images"
 SAVE_PREFIX: Final = "save-"  # prefix of the directories for `save`
 
 
-class SnapshotOwner(Protocol):
-    """What the replicator does for its snapshots."""
+class ImageOwner(Protocol):
+    """What the replicator does for its state images."""
 
     async def place(self, index: int) -> tuple[int, Membership]:
         """The term of an applied entry, and the members in force there."""
 
-    async def prepare(self, snapshot: SnapshotMeta, membership: Membership) -> None:
+    async def prepare(self, image: ImageMeta, membership: Membership) -> None:
         """Record durably that the state is about to be replaced. Raises ValueError, ReplicationError."""
 
     async def cancel(self) -> None:
         """The state was not replaced. Raises ReplicationError."""
 
-    def installed(self, snapshot: SnapshotMeta, membership: Membership, digest: bytes) -> None:
-        """The snapshot has replaced the state."""
+    def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
+        """The state image has replaced the state."""
 
     def not_installed(self, reason: str) -> None:
         """The old state is still in place."""
@@ -70,8 +70,8 @@ class SnapshotOwner(Protocol):
         """It is unknown which state is in place."""
 
 
-class Snapshots:
-    """Implements node.SnapshotPort."""
+class ImageTransfer:
+    """Implements node.ImagePort."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class Snapshots:
         state: StateMachine,
         identity: Identity,
         name: str,
-        owner: SnapshotOwner,
+        owner: ImageOwner,
     ) -> None:
         """Raises OSError."""
         self._disk = disk
@@ -89,8 +89,8 @@ class Snapshots:
         self._identity = identity
         self._name = name
         self._owner = owner
-        self._newest: tuple[SnapshotMeta, str] | None = None
-        self._incoming: tuple[SnapshotMeta, IncomingSnapshot] | None = None
+        self._newest: tuple[ImageMeta, str] | None = None
+        self._incoming: tuple[ImageMeta, IncomingImage] | None = None
         self._wanted = False
         self._closing = False
         self._numbers = itertools.count(1)
@@ -103,7 +103,7 @@ class Snapshots:
 
     # -- for the node --------------------------------------------------------------------------------------------------------
 
-    def newest(self) -> SnapshotMeta | None:
+    def newest(self) -> ImageMeta | None:
         newest = self._newest
         return None if newest is None else newest[0]
 
@@ -112,39 +112,39 @@ class Snapshots:
             self._wanted = True
             self._start(self._make())
 
-    def read(self, snapshot: SnapshotMeta, offset: int, count: int) -> bytes:
+    def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
         newest = self._newest
-        if newest is None or newest[0] != snapshot:
+        if newest is None or newest[0] != image:
             return b""
         try:
             fd = self._disk.open(newest[1])
             try:
-                data = self._disk.read(fd, min(count, snapshot.size - offset), offset)
+                data = self._disk.read(fd, min(count, image.size - offset), offset)
             finally:
                 self._disk.close(fd)
         except OSError as error:
-            log.warning("a snapshot cannot be read: %s", error)
+            log.warning("a state image cannot be read: %s", error)
             self._newest = None
             return b""
-        if offset + len(data) >= snapshot.size:
+        if offset + len(data) >= image.size:
             self._start(self._check_newest(*newest))
         return data
 
-    def receive(self, snapshot: SnapshotMeta) -> int:
-        if self._incoming is None or self._incoming[0] != snapshot:
+    def receive(self, image: ImageMeta) -> int:
+        if self._incoming is None or self._incoming[0] != image:
             self._drop_incoming()
-            self._incoming = (snapshot, IncomingSnapshot(self._disk, self._directory, snapshot))
+            self._incoming = (image, IncomingImage(self._disk, self._directory, image))
         return self._incoming[1].offset
 
-    def write(self, snapshot: SnapshotMeta, offset: int, data: bytes) -> int:
-        if self._incoming is None or self._incoming[0] != snapshot:
-            return self.receive(snapshot)
+    def write(self, image: ImageMeta, offset: int, data: bytes) -> int:
+        if self._incoming is None or self._incoming[0] != image:
+            return self.receive(image)
         return self._incoming[1].write(offset, data)
 
-    def install(self, snapshot: SnapshotMeta) -> None:
+    def install(self, image: ImageMeta) -> None:
         assert self._incoming is not None
         (_, incoming), self._incoming = self._incoming, None
-        self._start(self._install(snapshot, incoming))
+        self._start(self._install(image, incoming))
 
     def _drop_incoming(self) -> None:
         incoming, self._incoming = self._incoming, None
@@ -172,69 +172,69 @@ class Snapshots:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _write(self, directory: str) -> tuple[SnapshotMeta, str]:
+    async def _write(self, directory: str) -> tuple[ImageMeta, str]:
         capture = await self._state.capture()
         try:
             term, membership = await self._owner.place(capture.index)
             creator = f"node {self._name}"
-            header = SnapshotHeader(
+            header = ImageHeader(
                 self._identity.cluster_id, capture.index, term, membership, capture.digest, creator, time.time_ns()
             )
             path = os.path.join(directory, file_name(capture.index, term))
-            snapshot = await asyncio.to_thread(write, self._disk, path, header, capture.chunks(), lambda: self._closing)
+            image = await asyncio.to_thread(write, self._disk, path, header, capture.chunks(), lambda: self._closing)
         finally:
             capture.close()
-        return snapshot, path
+        return image, path
 
     async def _make(self) -> None:
         try:
             meta, path = await self._write(self._directory)
             self._replace(meta, path)
-            log.info("a snapshot of entry %d was made for a follower: %d bytes", meta.index, meta.size)
+            log.info("a state image of entry %d was made for a follower: %d bytes", meta.index, meta.size)
         except (OSError, ValueError, ReplicationError) as error:
-            log.warning("no snapshot for a follower that needs one: %s", error)
+            log.warning("no state image for a follower that needs one: %s", error)
         finally:
             self._wanted = False
 
-    def _replace(self, meta: SnapshotMeta, path: str) -> None:
+    def _replace(self, meta: ImageMeta, path: str) -> None:
         old, self._newest = self._newest, (meta, path)
         if old is not None and old[1] != path:
             with contextlib.suppress(OSError):
                 self._disk.remove(old[1])
 
-    async def _check_newest(self, meta: SnapshotMeta, path: str) -> None:
+    async def _check_newest(self, meta: ImageMeta, path: str) -> None:
         """A follower has received the whole file. Verify our copy, and remove it if it is damaged: it would fail every time."""
         try:
             await asyncio.to_thread(_check_file, self._disk, path, meta.checksum)
-        except (OSError, SnapshotDamaged) as error:
+        except (OSError, ImageDamaged) as error:
             if self._newest == (meta, path):
-                log.warning("a snapshot on the disk is damaged; another one is created: %s", error)
+                log.warning("a state image on the disk is damaged; another one is created: %s", error)
                 self._newest = None
                 with contextlib.suppress(OSError):
                     self._disk.remove(path)
 
-    async def _install(self, snapshot: SnapshotMeta, incoming: IncomingSnapshot) -> None:
+    async def _install(self, image: ImageMeta, incoming: IncomingImage) -> None:
         owner = self._owner
         prepared = False
         try:
             path = await asyncio.to_thread(incoming.complete)
-            with SnapshotReader(self._disk, path) as reader:
+            with ImageReader(self._disk, path) as reader:
                 header = reader.header
-                self._check(path, snapshot, header)
-                await owner.prepare(snapshot, header.membership)
+                self._check(path, image, header)
+                await owner.prepare(image, header.membership)
                 prepared = True
-                await self._state.install(snapshot.index, header.digest, reader.chunks())
+                await self._state.install(image.index, header.digest, reader.chunks())
         except (OSError, ValueError, ReplicationError) as error:
             await self._give_up(incoming, str(error), prepared=prepared)
             return
         except Exception as error:
-            log.exception("a snapshot could not be installed")
-            owner.broken(Stopped(f"a snapshot could not be installed: {error!r}"))
+            log.exception("a state image could not be installed")
+            owner.broken(Stopped(f"a state image could not be installed: {error!r}"))
             return
-        self._replace(snapshot, path)
-        owner.installed(snapshot, header.membership, header.digest)
+        self._replace(image, path)
+        owner.installed(image, header.membership, header.digest)
 
-    async def _give_up(self, incoming: IncomingSnapshot, reason: str, *, prepared: bool) -> None:
+    async def _give_up(self, incoming: IncomingImage, reason: str, *, prepared: bool) -> None:
         with contextlib.suppress(OSError):
             incoming.discard()
         try:
@@ -245,13 +245,13 @@ class Snapshots:
             return
         self._owner.not_installed(reason)
 
-    def _check(self, path: str, snapshot: SnapshotMeta, header: SnapshotHeader) -> None:
-        if (header.index, header.term, header.cluster_id) != (snapshot.index, snapshot.term, self._identity.cluster_id):
-            raise SnapshotDamaged(path, 0, f"a snapshot of entry {header.index} of cluster {header.cluster_id} begins")
+    def _check(self, path: str, image: ImageMeta, header: ImageHeader) -> None:
+        if (header.index, header.term, header.cluster_id) != (image.index, image.term, self._identity.cluster_id):
+            raise ImageDamaged(path, 0, f"a state image of entry {header.index} of cluster {header.cluster_id} begins")
 
 
 def _check_file(disk: Disk, path: str, checksum: bytes) -> None:
-    """For a worker thread. Raises SnapshotDamaged, OSError."""
-    with SnapshotReader(disk, path) as reader:
+    """For a worker thread. Raises ImageDamaged, OSError."""
+    with ImageReader(disk, path) as reader:
         if reader.verify() != checksum:
-            raise SnapshotDamaged(path, 0, "another snapshot begins")
+            raise ImageDamaged(path, 0, "another state image begins")

@@ -1,4 +1,4 @@
-"""Downloads a snapshot from a node into a file: received under a temporary name, verified as a whole, then renamed.
+"""Downloads a state image from a node into a file: received under a temporary name, verified as a whole, then renamed.
 
 A file with the final name is complete, durable and intact. Only its owner can read it: it contains every name and small file.
 """
@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from keelfs.admin.node.node_directory import open_snapshot
+from keelfs.admin.node.node_directory import open_image
 from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
+from keelfs.raft.image.file import FILE_MAX, ImageDamaged
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.snapshot.snapshot_file import FILE_MAX, SnapshotDamaged
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class Saved:
 
 
 def download(
-    pieces: Iterable[admin_pb2.SnapshotPiece],
+    pieces: Iterable[admin_pb2.ImagePiece],
     target: Path,
     *,
     replace: bool = False,
@@ -46,13 +46,13 @@ def download(
             for piece in pieces:
                 got, size = got + len(piece.data), piece.size
                 if not got <= size <= FILE_MAX:
-                    raise ClientError(f"the node sent {got} bytes of a snapshot of {size} bytes; try another node")
+                    raise ClientError(f"the node sent {got} bytes of a state image of {size} bytes; try another node")
                 file.write(piece.data)
                 advance(len(piece.data), size)
             file.flush()
             os.fsync(file.fileno())
         if got != size or not size:
-            raise ClientError(f"the snapshot ended after {got} of {size} bytes; try again")
+            raise ClientError(f"the state image ended after {got} of {size} bytes; try again")
         saved = inspect(draft)
         os.replace(draft, target)
         RealDisk().sync_directory(str(target.parent))
@@ -65,12 +65,12 @@ def download(
 
 def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> Saved:
     """Read and verify the whole file. Raises ClientError."""
-    with open_snapshot(file) as reader:
+    with open_image(file) as reader:
         try:
             for chunk in reader.chunks():
                 advance(len(chunk))
-        except SnapshotDamaged as error:
-            raise ClientError(f"the snapshot is damaged: {error}; use another copy of it") from error
+        except ImageDamaged as error:
+            raise ClientError(f"the state image is damaged: {error}; use another copy of it") from error
         except OSError as error:
             raise ClientError(f"cannot read {file}: {error.strerror}") from error
         return Saved(reader.header.index, reader.size, reader.checksum.hex())

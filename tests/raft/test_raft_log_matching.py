@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from journal_harness import membership
+from raft_log_harness import membership
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.base import Base, Installation
@@ -41,24 +41,24 @@ def test_a_single_nodes_log_gives_its_term_to_the_hard_state() -> None:
 
 
 @pytest.mark.parametrize("pending_term", [None, 7])
-def test_an_installed_snapshot_is_completed(pending_term: int | None) -> None:
+def test_an_installed_image_is_completed(pending_term: int | None) -> None:
     """The log ends before it, or contradicts it."""
     last = 20 if pending_term is None else 120
     found = replace(INSTALLING, state_index=100, last=last, pending_term=pending_term)
     assert match(found) == Repair((100, 8), Base(NEW))
 
 
-def test_an_installed_snapshot_that_the_log_agrees_with_leaves_the_log_alone() -> None:
+def test_an_installed_image_that_the_log_agrees_with_leaves_the_log_alone() -> None:
     found = replace(INSTALLING, state_index=100, last=120, pending_term=8)
     assert match(found) == Repair(None, Base(NEW))
 
 
 @pytest.mark.parametrize("state_index", [10, 20])
-def test_a_snapshot_that_was_not_installed_is_forgotten(state_index: int) -> None:
+def test_an_image_that_was_not_installed_is_forgotten(state_index: int) -> None:
     assert match(replace(INSTALLING, state_index=state_index)) == Repair(None, Base(OLD))
 
 
-def test_a_snapshot_that_the_state_went_past_by_the_log_is_forgotten() -> None:
+def test_an_image_that_the_state_went_past_by_the_log_is_forgotten() -> None:
     assert match(replace(INSTALLING, state_index=101, last=120, pending_term=8)) == Repair(None, Base(OLD))
 
 

@@ -1,4 +1,4 @@
-"""What the journal keeps in memory, against plain lists: the tail of the log and the terms."""
+"""What the log keeps in memory, against plain lists: the tail of the log and the terms."""
 
 from __future__ import annotations
 

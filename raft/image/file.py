@@ -1,4 +1,4 @@
-"""The snapshot file: writing, sending, receiving and verifying it. docs/internals/state-images.md draws the format.
+"""The state image file: writing, sending, receiving and verifying it. docs/internals/state-images.md draws the format.
 
     header    index, term, membership and digest, under a CRC32C
     chunks    offset, length, CRC32C, the bytes
@@ -6,13 +6,13 @@
 
 Rules:
 - Every part is verified before it is used: the header as a whole, each chunk when it is returned, and at the end the whole
-  file. A snapshot is valid only after it was read to the end, so an installation reads to the end first. Any flipped bit and
+  file. A state image is valid only after it was read to the end, so an installation reads to the end first. Any flipped bit and
   any missing, duplicate or moved piece is detected.
 - A file gets its name when it is complete and durable. While it is written it is called `.new`, while it is received `.part`.
-- The checksum in the trailer identifies the file: two snapshots of the same state made at different times have different ones.
-- Writes are synced as they go (disk.py), a MiB at a time, so the log's syncs never wait for a large snapshot to reach the disk.
+- The checksum in the trailer identifies the file: two images of the same state made at different times have different ones.
+- Writes are synced as they go (disk.py), a MiB at a time, so the log's syncs never wait for a large image to reach the disk.
 
-Everything here blocks on the disk; only IncomingSnapshot's `write` (one piece) and its constructor are short. The state machine
+Everything here blocks on the disk; only IncomingImage's `write` (one piece) and its constructor are short. The state machine
 defines the content of the chunks.
 """
 
@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final
 import google_crc32c
 
 from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.messages import SnapshotMeta
+from keelfs.raft.consensus.messages import ImageMeta
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
 
@@ -44,7 +44,7 @@ CHUNK_MAX: Final = 1 << 20
 PIECE_MAX: Final = 1 << 20  # the largest piece received at a time
 CHECKSUM_BYTES: Final = 32
 FILE_MAX: Final = 1 << 44
-SUFFIX: Final = ".snapshot"
+SUFFIX: Final = ".image"
 PART_SUFFIX: Final = ".part"
 
 _VERSION: Final = 1
@@ -63,11 +63,11 @@ _CHUNK_CHECKED: Final = struct.Struct("<QI")
 _TOTALS: Final = struct.Struct("<QQ")  # chunks, their bytes
 _SMALLEST: Final = _PREFIX.size + _CRC.size + _CHUNK.size + _TOTALS.size + CHECKSUM_BYTES
 
-_NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:-[0-9a-f]{64})?(\.snapshot\.new|\.snapshot|\.part)", re.ASCII)
+_NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:-[0-9a-f]{64})?(\.image\.new|\.image|\.part)", re.ASCII)
 _extend: Final = google_crc32c.extend
 
 
-class SnapshotDamaged(ReplicationError):
+class ImageDamaged(ReplicationError):
     """The file differs from what was written. `offset` is where the damage was found."""
 
     def __init__(self, path: str, offset: int, what: str) -> None:
@@ -76,12 +76,12 @@ class SnapshotDamaged(ReplicationError):
         self.offset = offset
 
 
-class SnapshotCancelled(ReplicationError):
+class ImageCancelled(ReplicationError):
     """`write` was cancelled. The file was removed."""
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotHeader:
+class ImageHeader:
     """Describes the state. `membership` is the one in force at `index`, `digest` the state machine's."""
 
     cluster_id: str
@@ -98,7 +98,7 @@ def file_name(index: int, term: int) -> str:
 
 
 def sweep(disk: Disk, directory: str, keep: frozenset[str]) -> None:
-    """Remove what crashes left behind, and complete snapshots that are not in `keep` (names). Parts stay: they are resumed."""
+    """Remove what crashes left behind, and complete images that are not in `keep` (names). Parts stay: they are resumed."""
     for name in disk.list(directory):
         match = _NAME.fullmatch(name)
         if match is not None and match[3] != PART_SUFFIX and name not in keep:
@@ -106,11 +106,11 @@ def sweep(disk: Disk, directory: str, keep: frozenset[str]) -> None:
 
 
 def write(
-    disk: Disk, path: str, header: SnapshotHeader, chunks: Iterable[bytes], cancelled: Callable[[], bool] = lambda: False
-) -> SnapshotMeta:
-    """Write a snapshot. On return it is complete and durable; after any exception there is no file.
+    disk: Disk, path: str, header: ImageHeader, chunks: Iterable[bytes], cancelled: Callable[[], bool] = lambda: False
+) -> ImageMeta:
+    """Write a state image. On return it is complete and durable; after any exception there is no file.
 
-    `cancelled` is called before each chunk. Raises SnapshotCancelled, OSError, ValueError (an invalid header or chunk), and
+    `cancelled` is called before each chunk. Raises ImageCancelled, OSError, ValueError (an invalid header or chunk), and
     what `chunks` raises.
     """
     draft = path + DRAFT_SUFFIX
@@ -123,7 +123,7 @@ def write(
         writer.put(_encode_header(header))
         for chunk in chunks:
             if cancelled():
-                raise SnapshotCancelled(path)
+                raise ImageCancelled(path)
             writer.chunk(chunk)
         checksum = writer.finish()
         disk.close(fd)
@@ -137,7 +137,7 @@ def write(
                 disk.close(fd)
             _remove_if_there(disk, leftover)
         raise
-    return SnapshotMeta(header.index, header.term, writer.size, checksum)
+    return ImageMeta(header.index, header.term, writer.size, checksum)
 
 
 class _Writer:
@@ -188,8 +188,8 @@ class _Writer:
             self._written += len(data)
 
 
-class SnapshotReader:
-    """Reads a complete file. Raises SnapshotDamaged, OSError. A context manager; one thread."""
+class ImageReader:
+    """Reads a complete file. Raises ImageDamaged, OSError. A context manager; one thread."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
@@ -205,7 +205,7 @@ class SnapshotReader:
             disk.close(self._fd)
             raise
 
-    def __enter__(self) -> SnapshotReader:
+    def __enter__(self) -> ImageReader:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -226,10 +226,10 @@ class SnapshotReader:
             offset = self._at
             where, length, crc = _CHUNK.unpack(self._take(_CHUNK.size))
             if where != offset or length > CHUNK_MAX:
-                raise SnapshotDamaged(self._path, offset, "there is no chunk")
+                raise ImageDamaged(self._path, offset, "there is no chunk")
             data = self._take(length)
             if _chunk_crc(offset, data) != crc:
-                raise SnapshotDamaged(self._path, offset, "the chunk is damaged")
+                raise ImageDamaged(self._path, offset, "the chunk is damaged")
             if not length:
                 break
             yield data
@@ -246,50 +246,50 @@ class SnapshotReader:
     def _check_trailer(self, count: int, total: int) -> None:
         offset = self._at
         if _TOTALS.unpack(self._take(_TOTALS.size)) != (count, total):
-            raise SnapshotDamaged(self._path, offset, "chunks are missing")
+            raise ImageDamaged(self._path, offset, "chunks are missing")
         computed = self._sum.digest()
         offset = self._at
         if self._take(CHECKSUM_BYTES) != computed:
-            raise SnapshotDamaged(self._path, offset, "the checksum of the whole is another one")
+            raise ImageDamaged(self._path, offset, "the checksum of the whole is another one")
         if self._at != self.size:
-            raise SnapshotDamaged(self._path, self._at, "there is more than a snapshot")
+            raise ImageDamaged(self._path, self._at, "there is more than a state image")
         self.checksum = computed
 
-    def _read_header(self) -> SnapshotHeader:
+    def _read_header(self) -> ImageHeader:
         magic, version, length = _PREFIX.unpack(self._take(_PREFIX.size))
         if magic != _MAGIC or length > _BODY_MAX:
-            raise SnapshotDamaged(self._path, 0, "no snapshot begins")
+            raise ImageDamaged(self._path, 0, "no state image begins")
         body = self._take(length)
         offset = self._at
         if _CRC.unpack(self._take(_CRC.size))[0] != _extend(_extend(0, _PREFIX.pack(magic, version, length)), body):
-            raise SnapshotDamaged(self._path, offset, "the header is damaged")
+            raise ImageDamaged(self._path, offset, "the header is damaged")
         if version != _VERSION:
-            raise SnapshotDamaged(self._path, len(_MAGIC), f"a snapshot of version {version}, this release reads {_VERSION},")
+            raise ImageDamaged(self._path, len(_MAGIC), f"a state image of version {version}, this release reads {_VERSION},")
         try:
             return _decode_header(body)
         except (ValueError, struct.error) as error:
-            raise SnapshotDamaged(self._path, _PREFIX.size, f"no header that this release knows ({error})") from error
+            raise ImageDamaged(self._path, _PREFIX.size, f"no header that this release knows ({error})") from error
 
     def _take(self, count: int) -> bytes:
         data = self._disk.read(self._fd, count, self._at)
         if len(data) < count:
-            raise SnapshotDamaged(self._path, self._at + len(data), "the file ends")
+            raise ImageDamaged(self._path, self._at + len(data), "the file ends")
         self._sum.update(data)
         self._at += count
         return data
 
 
-class IncomingSnapshot:
+class IncomingImage:
     """A file that is received in pieces, in order, from its first byte. Durable pieces survive a restart.
 
     One at a time in a directory: parts of other files are removed. Not thread-safe.
     """
 
-    def __init__(self, disk: Disk, directory: str, offered: SnapshotMeta) -> None:
+    def __init__(self, disk: Disk, directory: str, offered: ImageMeta) -> None:
         """Raises ValueError for impossible values, OSError."""
         index, term, size, checksum = offered.index, offered.term, offered.size, offered.checksum
         if len(checksum) != CHECKSUM_BYTES or not _SMALLEST <= size <= FILE_MAX or index < 0 or term < 0:
-            raise ValueError(f"no snapshot has {size} bytes and a checksum of {len(checksum)}")
+            raise ValueError(f"no state image has {size} bytes and a checksum of {len(checksum)}")
         self._disk = disk
         self._directory = directory
         self._size = size
@@ -321,9 +321,9 @@ class IncomingSnapshot:
         file. OSError: the disk is full or broken; earlier pieces stay, and the same one may be tried again.
         """
         if self._fd < 0:
-            raise OSError(errno.EBADF, "the snapshot was completed or given up", self._path)
+            raise OSError(errno.EBADF, "the state image was completed or given up", self._path)
         if len(data) > PIECE_MAX or offset + len(data) > self._size:
-            raise ValueError(f"a piece of {len(data)} bytes at {offset} of a snapshot of {self._size}")
+            raise ValueError(f"a piece of {len(data)} bytes at {offset} of a state image of {self._size}")
         if data and offset == self._offset:
             self._disk.write_durable(self._fd, data, offset)
             self._offset += len(data)
@@ -332,19 +332,19 @@ class IncomingSnapshot:
     def complete(self) -> str:
         """All pieces are here: verify the whole file, give it its name and return its path. For a worker thread.
 
-        SnapshotDamaged: the file was removed, start again. OSError: the file is still here.
+        ImageDamaged: the file was removed, start again. OSError: the file is still here.
         """
         if not self.whole:
             raise ValueError(f"{self._offset} of {self._size} bytes are here")
         self.close()
         try:
-            with SnapshotReader(self._disk, self._path) as reader:
+            with ImageReader(self._disk, self._path) as reader:
                 if reader.verify() != self._checksum or reader.size != self._size:
-                    raise SnapshotDamaged(self._path, 0, "a snapshot, but not the one that was offered, begins")
+                    raise ImageDamaged(self._path, 0, "a state image, but not the one that was offered, begins")
                 header = reader.header
                 if self._target != os.path.join(self._directory, file_name(header.index, header.term)):
-                    raise SnapshotDamaged(self._path, 0, "a snapshot of another index begins")
-        except SnapshotDamaged:
+                    raise ImageDamaged(self._path, 0, "a state image of another index begins")
+        except ImageDamaged:
             self.discard()
             raise
         self._disk.rename(self._path, self._target)
@@ -372,7 +372,7 @@ def _chunk_head(offset: int, data: bytes) -> bytes:
     return _CHUNK.pack(offset, len(data), _chunk_crc(offset, data))
 
 
-def _encode_header(header: SnapshotHeader) -> bytes:
+def _encode_header(header: ImageHeader) -> bytes:
     fields = (header.cluster_id.encode(), header.creator.encode(), header.digest, members.encode(header.membership))
     body = _FIXED.pack(header.index, header.term, header.membership.index, header.created_ns)
     body += b"".join(_LENGTH.pack(len(field)) + field for field in fields)
@@ -382,7 +382,7 @@ def _encode_header(header: SnapshotHeader) -> bytes:
     return prefix + body + _CRC.pack(_extend(_extend(0, prefix), body))
 
 
-def _decode_header(body: bytes) -> SnapshotHeader:
+def _decode_header(body: bytes) -> ImageHeader:
     """Raises ValueError, struct.error."""
     index, term, membership_index, created_ns = _FIXED.unpack_from(body)
     fields: list[bytes] = []
@@ -396,7 +396,7 @@ def _decode_header(body: bytes) -> SnapshotHeader:
     if at != len(body) or membership_index > index:
         raise ValueError("the header does not add up")
     cluster_id, creator, digest, membership = fields
-    return SnapshotHeader(
+    return ImageHeader(
         cluster_id.decode(),
         index,
         term,

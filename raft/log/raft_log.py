@@ -8,7 +8,7 @@ Built on the write-ahead log (wal.py), the hard state (hard_state.py) and the ba
   previous one. Before the log loses the entry that set a membership, the base file has it.
 - No commit index is ever stored: a node learns it from a leader, or by leading (hazard E9).
 - Entries that the state holds durably may be trimmed, but the last `retain_bytes` stay, so that a follower that was away for a
-  while needs no snapshot.
+  while needs no state image.
 
 Not here: which entries to accept or to truncate (replication.py), which files match at a start (matching.py).
 """
@@ -48,15 +48,15 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class JournalOptions:
+class RaftLogOptions:
     wal: WalOptions = field(default_factory=WalOptions)
     tail_bytes: int = 32 << 20  # memory for the newest entries
     retain_bytes: int = 128 << 20  # entries kept in the log although the state holds them
 
 
-class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
-    def __init__(self, directory: str, options: JournalOptions, disk: Disk, lock_fd: int) -> None:
-        """Use `Journal.open`."""
+class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
+    def __init__(self, directory: str, options: RaftLogOptions, disk: Disk, lock_fd: int) -> None:
+        """Use `RaftLog.open`."""
         self._directory = directory
         self._options = options
         self._disk = disk
@@ -76,13 +76,13 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
     def open(
         cls,
         directory: str | os.PathLike[str],
-        options: JournalOptions | None = None,
+        options: RaftLogOptions | None = None,
         *,
         disk: Disk | None = None,
         identity: Identity,
         state_index: int,
         housekeeper: Housekeeper | None = None,
-    ) -> Journal:
+    ) -> RaftLog:
         """Lock, recover, and complete a step that a crash interrupted. The state durably holds all entries up to `state_index`.
 
         Raises LogCorrupt when the files do not match, Stopped or Refused when a repair fails, and OSError (EBUSY when another
@@ -91,13 +91,13 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         disk = disk or RealDisk()
         path = os.fspath(directory)
         disk.make_directory(path)
-        journal = cls(path, options or JournalOptions(), disk, disk.lock(path))
+        raft_log = cls(path, options or RaftLogOptions(), disk, disk.lock(path))
         try:
-            journal._load(identity, state_index, housekeeper)
+            raft_log._load(identity, state_index, housekeeper)
         except BaseException:
-            disk.close(journal._lock_fd)
+            disk.close(raft_log._lock_fd)
             raise
-        return journal
+        return raft_log
 
     def _load(self, identity: Identity, state_index: int, housekeeper: Housekeeper | None) -> None:
         disk, path = self._disk, self._directory
@@ -179,7 +179,7 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         if term < now.term or (term == now.term and now.voted_for not in ("", voted_for)):
             raise ValueError(f"term {term} with a vote for {voted_for!r} would take back {now}")
         if self._lock_fd < 0:
-            raise Stopped("the journal is closed")
+            raise Stopped("the log is closed")
         if (term, voted_for) != now:
             self._hard_state.save(HardState(term, voted_for))
 
@@ -251,7 +251,7 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
 
     def sync(self) -> None:
         """Make all appended entries durable. Refused(ENOSPC): the unsynced entries are gone, and `last_index` is
-        `durable_index` again. Stopped: the outcome is unknown, and the journal must be opened again."""
+        `durable_index` again. Stopped: the outcome is unknown, and the log must be opened again."""
         try:
             self._wal.sync()
         except Refused:
@@ -311,7 +311,7 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         while len(self._memberships) > 1 and self._memberships[1].index <= point:
             del self._memberships[0]
 
-    # -- members, snapshots --------------------------------------------------------------------------------------------------
+    # -- members, images --------------------------------------------------------------------------------------------------
 
     @property
     def membership(self) -> Membership:
@@ -326,24 +326,24 @@ class Journal(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         raise ValueError(f"the members at entry {index} are no longer known, those at {self._memberships[0].index} are")
 
     def prepare_reset(self, index: int, term: int, membership: Membership) -> None:
-        """Record that a snapshot taken at this index is about to replace the state. Must return before StateMachine.install
+        """Record that a state image taken at this index is about to replace the state. Must return before StateMachine.install
         begins, so that a crash at any moment can be told from damage. Durable on return. Raises Refused, Stopped."""
         if not (index >= 1 and term <= self.term and membership.index <= index):
-            raise ValueError(f"a snapshot at {index} of term {term} with members of {membership.index}, in term {self.term}")
+            raise ValueError(f"a state image at {index} of term {term} with members of {membership.index}, in term {self.term}")
         if index < max(self.base_index, self._memberships[0].index):
-            raise ValueError(f"a snapshot at {index} is older than the log, which begins with {self.first_index}")
+            raise ValueError(f"a state image at {index} is older than the log, which begins with {self.first_index}")
         self._base.save(replace(self._base.value, pending=Installation(index, term, membership)))
 
     def cancel_reset(self) -> None:
-        """The snapshot was not installed and the old state stays. Raises Refused, Stopped."""
+        """The state image was not installed and the old state stays. Raises Refused, Stopped."""
         if self._base.value.pending is not None:
             self._base.save(replace(self._base.value, pending=None))
 
     def reset(self, index: int, term: int, membership: Membership) -> None:
-        """The snapshot has replaced the state: the log continues after it. Durable on return.
+        """The state image has replaced the state: the log continues after it. Durable on return.
 
-        If the log has the snapshot's last entry, the entries after it stay (Raft, section 7): they may have been acknowledged.
-        Raises Refused (call again: until then the journal is unchanged, while the state is new) and Stopped.
+        If the log has the image's last entry, the entries after it stay (Raft, section 7): they may have been acknowledged.
+        Raises Refused (call again: until then the log is unchanged, while the state is new) and Stopped.
         """
         if self._base.value.pending != Installation(index, term, membership):
             self.prepare_reset(index, term, membership)

@@ -119,7 +119,7 @@ def stream_of(state: dict[bytes, bytes]) -> list[bytes]:
 
 
 def pairs_of(store: Store) -> dict[bytes, bytes]:
-    return dict(store.snapshot_scan())
+    return dict(store.full_scan())
 
 
 async def test_a_capture_is_the_state_of_its_index_whatever_follows(node: Node) -> None:

@@ -1,4 +1,4 @@
-"""A snapshot that is saved is whole, or there is no file."""
+"""A state image that is saved is whole, or there is no file."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node.snapshot_download import Saved, download, inspect
+from keelfs.admin.node.image_download import Saved, download, inspect
 from keelfs.base.errors import ClientError
-from keelfs.protos.admin_pb2 import SnapshotPiece
+from keelfs.protos.admin_pb2 import ImagePiece
 from keelfs.raft.consensus.membership import Member, initial
+from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.snapshot.snapshot_file import SnapshotHeader, write
 
 UUID = "00000000-0000-0000-0000-000000000001"
 
 
 @pytest.fixture
 def data(tmp_path: Path) -> bytes:
-    path = tmp_path / "source.snapshot"
-    header = SnapshotHeader(UUID, 7, 3, initial(Member("n1", UUID, "h:3", "h:1", "h:2")), bytes(16), "test", 0)
+    path = tmp_path / "source.image"
+    header = ImageHeader(UUID, 7, 3, initial(Member("n1", UUID, "h:3", "h:1", "h:2")), bytes(16), "test", 0)
     write(RealDisk(), str(path), header, [bytes(1000), b"end"])
     whole = path.read_bytes()
     path.unlink()
     return whole
 
 
-def pieces(data: bytes, size: int | None = None) -> Iterator[SnapshotPiece]:
+def pieces(data: bytes, size: int | None = None) -> Iterator[ImagePiece]:
     for at in range(0, len(data), 100):
-        yield SnapshotPiece(index=7, size=len(data) if size is None else size, data=data[at : at + 100])
+        yield ImagePiece(index=7, size=len(data) if size is None else size, data=data[at : at + 100])
 
 
 def test_it_comes_as_it_was_sent(tmp_path: Path, data: bytes) -> None:
@@ -51,7 +51,7 @@ def test_what_is_there_is_kept_unless_told(tmp_path: Path, data: bytes) -> None:
     assert (tmp_path / "f").read_bytes() == data
 
 
-def failing(data: bytes) -> Iterator[SnapshotPiece]:
+def failing(data: bytes) -> Iterator[ImagePiece]:
     yield from pieces(data[:300], len(data))
     raise ClientError("the node died")
 
@@ -62,7 +62,7 @@ def test_nothing_is_left_of_one_that_is_not_whole(tmp_path: Path, data: bytes, w
     sent, says = {
         "cut": (pieces(data[:-200], len(data)), "ended after"),
         "damaged": (pieces(data[:500] + b"?" + data[501:]), "damaged"),
-        "too long": (pieces(data, 250), "300 bytes of a snapshot of 250"),
+        "too long": (pieces(data, 250), "300 bytes of a state image of 250"),
         "empty": (iter(()), "ended after 0"),
         "dies": (failing(data), "the node died"),
     }[wrong]
@@ -79,7 +79,7 @@ def test_where_nothing_can_be_written(tmp_path: Path, data: bytes) -> None:
         download(pieces(data), tmp_path / "missing" / "f")
 
 
-def test_what_is_no_snapshot(tmp_path: Path) -> None:
+def test_what_is_no_image(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"something else" * 100)
     with pytest.raises(ClientError, match="damaged"):
         inspect(tmp_path / "f")

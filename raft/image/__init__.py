@@ -1,0 +1,1 @@
+"""State images: their file, and how nodes exchange them."""

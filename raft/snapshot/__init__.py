@@ -1,1 +1,0 @@
-"""Snapshots: their file, and how nodes exchange them."""
