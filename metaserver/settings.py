@@ -10,7 +10,7 @@ backup_interval_s, backup_count   how often the metadata is saved to the store (
 trash_days       for how many days what is removed can be had back, 0 = not at all
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
-compression, encryption   of objects (core/data/sealing.py). Both are absent if the volume never had any
+compression, encryption   of objects (core/data/encoding.py). Both are absent if the volume never had any
 sources          s3:// prefixes whose objects may be read in place (core/data/sources.py); absent if there are none
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
@@ -29,7 +29,7 @@ from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from keelfs.core.data import sealing, sources
+from keelfs.core.data import encoding, sources
 from keelfs.core.errors import FsError
 from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from keelfs.metaserver.errors import AdminError
@@ -193,34 +193,34 @@ def fill(settings_json: str, uuid: str) -> str:
         raise SettingsError(f"settings are not JSON: {error}") from error
     if not isinstance(given, dict):
         raise SettingsError("settings must be a JSON object")
-    known = [*_FIELDS, *sorted(sealing.SETTINGS), sources.SETTING]
+    known = [*_FIELDS, *sorted(encoding.SETTINGS), sources.SETTING]
     unknown = sorted(set(given) - set(known))
     if unknown:
         raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(known)}")
     filled = {name: check(given.get(name, default)) for name, (default, check) in _FIELDS.items()}
     _presigned_store(filled)
-    filled |= _sealing(given)
+    filled |= _encoding(given)
     if urls := _sources(given):
         filled[sources.SETTING] = [check_store(url) for url in urls]
     return json.dumps(filled | {"uuid": uuid}, sort_keys=True, separators=(",", ":"))
 
 
-def _sealing(given: dict[str, Any]) -> dict[str, Any]:
+def _encoding(given: dict[str, Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     try:
         if "compression" in given:
-            found["compression"] = sealing.check_compression(given["compression"])
+            found["compression"] = encoding.check_compression(given["compression"])
         if "encryption" in given:
-            found |= {"encryption": sealing.check_encryption(given["encryption"]), "inline_bytes": 0}
+            found |= {"encryption": encoding.check_encryption(given["encryption"]), "inline_bytes": 0}
     except FsError as error:
         raise SettingsError(error.detail) from error
     return found
 
 
-def sealing_in(settings_json: str) -> frozenset[str]:
+def encodings_in(settings_json: str) -> frozenset[str]:
     """Which of `compression` and `encryption` these settings, or changes of settings, have. Neither if they are invalid."""
     try:
-        return sealing.SETTINGS.intersection(json.loads(settings_json).keys())
+        return encoding.SETTINGS.intersection(json.loads(settings_json).keys())
     except (ValueError, AttributeError, RecursionError):
         return frozenset()
 
@@ -230,9 +230,9 @@ def without_keys(settings_json: str) -> str:
     return re.sub(r'"[0-9a-f]{80}"', '"..."', settings_json)
 
 
-def with_sealing_of(other_json: str, settings_json: str) -> str:
+def with_encoding_of(other_json: str, settings_json: str) -> str:
     """The settings of a stored volume, with the `compression` and `encryption` of other settings. Newer keys stay."""
-    taken = {name: json.loads(other_json)[name] for name in sealing_in(other_json)}
+    taken = {name: json.loads(other_json)[name] for name in encodings_in(other_json)}
     own = json.loads(settings_json).get("encryption")
     if own is not None and "encryption" in taken and own["serial"] > taken["encryption"]["serial"]:
         del taken["encryption"]

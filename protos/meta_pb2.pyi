@@ -145,7 +145,7 @@ class Attach(_message.Message):
     NEW_SECRET_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
-    UNSEALS_FIELD_NUMBER: _builtins.int
+    DECODES_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
     TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
@@ -171,7 +171,7 @@ class Attach(_message.Message):
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
     """counts instead of the connection's certificate (docs/concepts/grants.md)"""
-    unseals: _builtins.int
+    decodes: _builtins.int
     """1: this client knows compressed and encrypted objects; 2: encrypted spills too"""
     wakes: _builtins.bool
     """the client knows that `session` has expired, with its locks; resume it if it is dormant"""
@@ -204,14 +204,14 @@ class Attach(_message.Message):
         new_secret: _builtins.bytes = ...,
         token: _builtins.str = ...,
         on_behalf: Global___OnBehalf | None = ...,
-        unseals: _builtins.int = ...,
+        decodes: _builtins.int = ...,
         wakes: _builtins.bool = ...,
         transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "unseals", b"unseals", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,7 +32,7 @@ REAL: Final = (
     "csi/test_node_calls",
     "csi/test_node_mounts",
     "fsck/live/",
-    "sealing/test_live",
+    "encoding/test_live",
     "transfer/test_transfer_commands",
     "monitoring/test_live",
     "dashboard/test_browser",

@@ -18,8 +18,8 @@ from bench.models.site import Site
 _WARM_MIB: Final = 512
 _COLD_MIB: Final = 768
 _SHARD_MIB: Final = 96
-_SEALED_MIB: Final = 256
-_SEALED_ROUNDS: Final = 3
+_ENCODED_MIB: Final = 256
+_ENCODED_ROUNDS: Final = 3
 _CACHED: Final = "read from the disk cache"
 _WRITERS: Final = 8
 _WARM_ROUNDS: Final = 7
@@ -76,12 +76,12 @@ def checkpoint(site: Site) -> Iterator[Figure]:
 
 def encrypted(site: Site) -> Iterator[Figure]:
     """Behind the link both volumes wait for it. So they are also compared on the store's host, where the CPUs are the limit."""
-    size, key = site.settings.size(_SEALED_MIB), site.fresh("key")
+    size, key = site.settings.size(_ENCODED_MIB), site.fresh("key")
     site.keelfs(STORE, "key", "create", key)
     volumes = {"encrypted": [f"--key-file={key}"], "plain": []}
     for volume, options in volumes.items():
         site.format(volume, *options)
-    for where, host, rounds in (("without the link", STORE, _SEALED_ROUNDS), ("over the link", site.hosts[0], 1)):
+    for where, host, rounds in (("without the link", STORE, _ENCODED_ROUNDS), ("over the link", site.hosts[0], 1)):
         times_s = defaultdict(list)
         with site.scope():
             mounts = {volume: site.mount([host, host], *options, volume=volume) for volume, options in volumes.items()}

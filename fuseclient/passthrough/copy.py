@@ -237,7 +237,7 @@ class Copy:
             self._version = data_version_of(attr)
         if self._is_damaged:
             self._lacks([(0, self._file.data.size)])
-            self.local.seal()
+            self.local.mark_untouched()
         if self._unstored and not self._file.dirty:
             self._lacks(self._unstored)
             self._unstored = []

@@ -49,7 +49,7 @@ class CopyFile:
             self.unlink()  # a worker may have died before it recorded its file
         self._fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | (os.O_CREAT | os.O_EXCL if is_new else 0), 0o600)
         if is_new:
-            self.seal()
+            self.mark_untouched()
 
     @property
     def size(self) -> int:
@@ -61,10 +61,10 @@ class CopyFile:
 
     @property
     def is_touched(self) -> bool:
-        """Whether another program has written to the file since `seal`."""
+        """Whether another program has written to the file since `mark_untouched`."""
         return self._was_touched or bool(os.fstat(self._fd).st_mtime_ns)
 
-    def seal(self) -> None:
+    def mark_untouched(self) -> None:
         os.utime(self._fd, ns=(0, 0))
         self._was_touched = False
 
@@ -153,7 +153,7 @@ class CopyFile:
 
     def end_exposure(self) -> None:
         self._close_digests()
-        self.seal()
+        self.mark_untouched()
 
     def _digest_at(self, base: int) -> bytes:
         assert self._digests is not None

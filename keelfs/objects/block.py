@@ -42,7 +42,7 @@ Buffer = bytes | bytearray | memoryview
 SEGMENT_BYTES: Final = 64 << 10
 BLOCK_BYTES_MAX: Final = 64 << 20
 PLAIN_VERSION: Final = 2
-SEALED_VERSION: Final = 3
+ENCODED_VERSION: Final = 3
 DIGEST_BYTES: Final = 32
 MAGIC: Final = b"KEELBLK\n"
 #: In place of a block's object, a store may have a reference to a foreign object (foreign/reference.py).
@@ -58,7 +58,7 @@ _SEGMENT_LOG2: Final = 16
 _CRC_BYTES: Final = 4
 _METHODS: Final = (Compression.NONE, Compression.LZ4, Compression.ZSTD)  # by the two lowest flags
 _ENCRYPTED: Final = 4
-_FLAGS: Final = {PLAIN_VERSION: (0,), SEALED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
+_FLAGS: Final = {PLAIN_VERSION: (0,), ENCODED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
 #: After a segment that does not shrink, this many are stored without trying. Model weights and media rarely shrink.
 _SKIPPED: Final = 7
 #: Lengths are remembered for so many sizes, because a small read needs several.
@@ -176,7 +176,7 @@ def encode(
     # a copy of the whole block.
     lengths = [len(segment) for segment in segments]
     table = [_crc32c(bytes(segment)) for segment in segments] + (lengths if flags else [])
-    footer = FOOTER.pack(MAGIC, SEALED_VERSION if flags else PLAIN_VERSION, flags, _SEGMENT_LOG2, 0, sum(lengths), size, 0)
+    footer = FOOTER.pack(MAGIC, ENCODED_VERSION if flags else PLAIN_VERSION, flags, _SEGMENT_LOG2, 0, sum(lengths), size, 0)
     head = struct.pack(f"<{len(table)}I", *table) + wrapped_key + _identity(block) + footer[:-_CRC_BYTES]
     return *(segments if flags else [payload]), head + _crc32c(head).to_bytes(_CRC_BYTES, "little")
 
@@ -266,7 +266,7 @@ def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:
     """Verify `data`, which holds whole stored segments from number `first` on, and return their payload. Raises
     BlockCorrupt."""
     starts, segments = trailer.starts, []
-    payload_of = _unsealed if trailer.flags else _checked
+    payload_of = _decoded if trailer.flags else _checked
     number, at = first, 0
     with memoryview(data) as view:
         while at < len(view):
@@ -313,7 +313,7 @@ def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, da
         stored = data[starts[number] - starts[first] : starts[number + 1] - starts[first]]
         if hashlib.sha256(stored).digest() != hashes[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]:
             raise BlockCorrupt(f"segment {number} does not match its hash")
-        segments.append(_unsealed(trailer, number, stored) if trailer.flags else stored)
+        segments.append(_decoded(trailer, number, stored) if trailer.flags else stored)
     return segments
 
 
@@ -327,7 +327,7 @@ def _checked(trailer: Trailer, number: int, stored: memoryview) -> bytes:
     return segment
 
 
-def _unsealed(trailer: Trailer, number: int, stored: memoryview) -> bytes:
+def _decoded(trailer: Trailer, number: int, stored: memoryview) -> bytes:
     """An authentication tag proves more than the checksum, so only one of them is verified."""
     segment = trailer.cipher.decrypt(number, stored) if trailer.cipher else _checked(trailer, number, stored)
     if segment is None:

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.core import entry as ops
 from keelfs.core.cluster import formats
-from keelfs.core.data.sealing import SPILL_EXTRA_BYTES
+from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino

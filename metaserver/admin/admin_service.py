@@ -30,7 +30,7 @@ from keelfs.metaserver.admin.refusals import answering, streaming
 from keelfs.metaserver.data import buckets
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica import log_format, slices_in_use
-from keelfs.metaserver.settings import check_stores, check_volume_name, fill, sealing_in, store_to_sign_for, without_keys
+from keelfs.metaserver.settings import check_stores, check_volume_name, encodings_in, fill, store_to_sign_for, without_keys
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
@@ -127,7 +127,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         volume = self._find(request.name)
         check_stores(request.settings_json)
         await self._require_keys(volume.settings_json, request.settings_json)
-        self._require_sealable(leader_state, volume, request.settings_json)
+        self._require_no_mounts_to_encrypt(leader_state, volume, request.settings_json)
         if _leaves_store(volume.settings_json, request.settings_json):
             await leader_state.sessions.close_dormant(volume.id)  # they could commit objects that only that store has
         keeps_leases = _concerns_only_backups(request.settings_json)
@@ -137,8 +137,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
         return await self._described(request.name)
 
-    def _require_sealable(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
-        if "encryption" in sealing_in(changes_json) - sealing_in(volume.settings_json):
+    def _require_no_mounts_to_encrypt(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
+        if "encryption" in encodings_in(changes_json) - encodings_in(volume.settings_json):
             clients = sum(session.volume == volume.id for session in leader_state.sessions)
             if clients:  # they have no key, and could write no more
                 raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")

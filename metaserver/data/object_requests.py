@@ -110,7 +110,7 @@ class ObjectRequests:
             raise FsError(errno.ESTALE, f"slice {m.slice} is not leased to the session")
         block_bytes = self._block_bytes(stream)
         # A URL is for one length, and compressed blocks differ in length.
-        is_compressed = "compression" in settings.sealing_in(reads.volume(self._txn, stream.volume).settings_json)
+        is_compressed = "compression" in settings.encodings_in(reads.volume(self._txn, stream.volume).settings_json)
         count = min(BLOCKS_MAX if m.size == block_bytes and not is_compressed else 1, CHUNK_BYTES // block_bytes - m.block)
         if count < 1 or not 0 < m.size <= block_bytes:
             raise FsError(errno.EINVAL, f"a slice has no block {m.block} of {m.size} bytes")

@@ -19,7 +19,7 @@ from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.limits import session_limits
 from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.metaserver.session.streams import Ending
-from keelfs.metaserver.settings import sealing_in
+from keelfs.metaserver.settings import encodings_in
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -45,7 +45,7 @@ SPARE_STREAMS: Final = 64
 ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in the rush after a failover, the attaches of so long share one round of messages between the nodes
-_UNSEALS: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.unseals`
+_DECODES: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.decodes`
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
@@ -126,7 +126,7 @@ class Attachments:
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
         # An older client would write plain data, or take an encrypted spill for a file's contents.
-        if any(attach.unseals < _UNSEALS[name] for name in sealing_in(volume.settings_json)):
+        if any(attach.decodes < _DECODES[name] for name in encodings_in(volume.settings_json)):
             detail = f"volume {volume.name!r} is compressed or encrypted, and this client is too old for that; upgrade it"
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if attach.subdir and not attach.session and not attach.diagnostic:

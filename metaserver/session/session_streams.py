@@ -37,7 +37,7 @@ from keelfs.metaserver.session.renewals import Renewals
 from keelfs.metaserver.session.requests import WAITING_BYTES, Requests
 from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
-from keelfs.metaserver.settings import with_sealing_of
+from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
@@ -433,7 +433,7 @@ class SessionStreams:
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
         forwarded = stream.forwarded
         if forwarded is not None:  # its slice numbers come from the source, and the state here may lack their key
-            attached.settings_json = with_sealing_of(forwarded.settings_json, attached.settings_json)
+            attached.settings_json = with_encoding_of(forwarded.settings_json, attached.settings_json)
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
         attached.resumed = resumed
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached

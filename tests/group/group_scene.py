@@ -83,23 +83,23 @@ class Scene:
         for name in self._stacks:
             await self.stop(name)
 
-    def encoded(self, ref: BlockRef, payload: bytes, *sealing: Any) -> bytes:
-        return b"".join(block.encode(payload, self.objects.block(self.objects.key(*ref)), *sealing))
+    def encoded(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:
+        return b"".join(block.encode(payload, self.objects.block(self.objects.key(*ref)), *encoding))
 
     def held(self, ref: BlockRef, data: bytes) -> bytes:
         """An object followed by its hashes, as members keep and send it."""
         return data + block.prove([data], self.objects.block(self.objects.key(*ref))).hashes
 
-    def written(self, ref: BlockRef, payload: bytes, *sealing: Any) -> bytes:
+    def written(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:
         """The object of a block whose digest is committed."""
-        data, self.payloads[ref] = self.encoded(ref, payload, *sealing), payload
+        data, self.payloads[ref] = self.encoded(ref, payload, *encoding), payload
         self.digests[ref.slice] = block.prove([data], self.objects.block(self.objects.key(*ref))).digest
         return data
 
-    def stored(self, size: int = BLOCK, number: int = 0, payload: bytes = b"", *sealing: Any) -> BlockRef:
+    def stored(self, size: int = BLOCK, number: int = 0, payload: bytes = b"", *encoding: Any) -> BlockRef:
         """A new object in the store, of the slice with this number."""
         ref = BlockRef(number or 1000 + len(self.payloads), 0, size)
-        data = self.written(ref, payload or random.Random(ref.slice).randbytes(size), *sealing)
+        data = self.written(ref, payload or random.Random(ref.slice).randbytes(size), *encoding)
         with closing(open_store(self.settings["store"])) as store:
             store.put(self.objects.key(*ref), [data])
         return ref

@@ -240,23 +240,23 @@ async def test_all_requests_of_a_read_share_one_timeout(scene: Scene, monkeypatc
 
 
 KEY = bytes(range(32))
-SEALINGS = {"plain": (), "compressed": (Compression.LZ4,), "encrypted, and the forger has the key": (Compression.NONE, KEY)}
+ENCODINGS = {"plain": (), "compressed": (Compression.LZ4,), "encrypted, and the forger has the key": (Compression.NONE, KEY)}
 
 
-def forgeries(scene: Scene, ref: BlockRef, *sealing: Any) -> list[bytes]:
+def forgeries(scene: Scene, ref: BlockRef, *encoding: Any) -> list[bytes]:
     """With valid checksums: all of it forged; with the true hashes; with the true trailer, too, where its length allows."""
     true = scene.held(ref, (scene.home / "objects" / scene.objects.key(*ref)).read_bytes())
-    forged = scene.encoded(ref, bytes(ref.size), *sealing)
+    forged = scene.encoded(ref, bytes(ref.size), *encoding)
     return [scene.held(ref, forged), forged + true[-hashes_bytes(ref.size) :], forged[:100] + true[100:]]
 
 
-@pytest.mark.parametrize("name", SEALINGS)
+@pytest.mark.parametrize("name", ENCODINGS)
 async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene: Scene, name: str) -> None:
     owner, reader = await scene.group(1, 0)
-    reader.codec.data_key = (lambda _: KEY) if KEY in SEALINGS[name] else None
+    reader.codec.data_key = (lambda _: KEY) if KEY in ENCODINGS[name] else None
     for size, segments in ((BLOCK, 0), (BLOCK, 1), (9000, 0)):
-        ref = scene.stored(size, 0, b"true" * (size // 4), *SEALINGS[name])
-        for forged in forgeries(scene, ref, *SEALINGS[name]):
+        ref = scene.stored(size, 0, b"true" * (size // 4), *ENCODINGS[name])
+        for forged in forgeries(scene, ref, *ENCODINGS[name]):
             parts = parts_for(Request(Op.FETCH, ref, None, 0, segments), getter(forged))
             intercept(owner, says(data_frame(*[sum(map(len, parts))] * 2), *parts))
             assert await (reader.read(ref, None, 0, 1) if segments else reader.read_whole(ref, None)) is None

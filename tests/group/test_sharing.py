@@ -23,10 +23,10 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects.block import SEGMENT_BYTES, hashes_bytes
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
+from tests.encoding.test_keys import changed, keyring_of
 from tests.group.group_scene import BLOCK, PATIENT, Scene, forever, impatient, intercept
 from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
-from tests.sealing.test_keys import changed, keyring_of
 from tests.waiting import until
 
 PLACE = Place(1, 0)
@@ -43,13 +43,15 @@ async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
     assert [len(scene.files(ref)) for ref in refs] == [1] * len(refs)
 
 
-@pytest.mark.parametrize("sealing", [(), (Compression.ZSTD,), (Compression.LZ4, KEY)], ids=["plain", "compressed", "encrypted"])
-async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, sealing: tuple[Any, ...]) -> None:
+@pytest.mark.parametrize(
+    "encoding", [(), (Compression.ZSTD,), (Compression.LZ4, KEY)], ids=["plain", "compressed", "encrypted"]
+)
+async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, encoding: tuple[Any, ...]) -> None:
     owner, reader = await scene.group(1, 0)
-    if KEY in sealing:
+    if KEY in encoding:
         reader.codec.data_key = lambda _: KEY
     payload = b"".join(b"%7d " % number for number in range(BLOCK // 8))[:-5]
-    ref = scene.stored(len(payload), 0, payload, *sealing)
+    ref = scene.stored(len(payload), 0, payload, *encoding)
     for first, count in ((1, 1), (0, 2), (BLOCK // SEGMENT_BYTES - 1, 1)):
         assert b"".join(await reader.read(ref, None, first, count) or ()) == payload[first << 16 : first + count << 16]
         await scene.at_rest()

@@ -348,7 +348,7 @@ def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
     lake.put("p/file", MEDIUM)
     lake.put("p/packed", b"small")
     site.cluster.keelfs("key", "create", key := site.cluster.home / "key")
-    with site.volume("sealed", "--key-file", key) as url:
+    with site.volume("encrypted", "--key-file", key) as url:
         site.run("volume", "set", url, "--add-source", lake.url())
         assert reasons(site.run("import", lake.url("p"), url, "--key-file", key)) == {"the volume is encrypted": 2}
         site.run("export", url, lake.url("back"), "--key-file", key)

@@ -197,8 +197,7 @@ def configured(data: Path, given: dict[str, str], insecure: bool | None) -> Serv
 
     if os.path.exists(data / UNFINISHED_NAME):  # if the directory cannot be read, the server reports it
         raise ClientError(
-            f"{data} holds a partly restored state image; repeat 'keelfs cluster snapshot restore', or use an empty "
-            "directory"
+            f"{data} holds a partly restored state image; repeat 'keelfs cluster snapshot restore', or use an empty directory"
         )
     known = node_settings.read(data)
     site = settings()

@@ -320,7 +320,7 @@ class Session:
             open_inodes=list(self._held) if self.id else (),
             protocol=1,
             acknowledges=True,
-            unseals=2,
+            decodes=2,
             consistency=consistency,
             wakes=self.is_dormant,
             new_secret=b"" if self.id else self._new_secret,

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import keys
 from keelfs.core.context import Context, load_for
-from keelfs.core.data import digests, extents, sealing, slice_leases
+from keelfs.core.data import digests, encoding, extents, slice_leases
 from keelfs.core.data.extents import Held
 from keelfs.core.data.ranges import INLINE_CHUNK_MAX
 from keelfs.core.data.slice_uses import Use
@@ -156,7 +156,7 @@ def _require_inline_limits(txn: ReadTxn, op: CommitSlices, volume: int, settings
     """EINVAL for inline slices that are too large or too far into the file."""
     each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
     if op.spills:
-        if not each and not sealing.accepts_spills(txn, volume):
+        if not each and not encoding.accepts_spills(txn, volume):
             raise FsError(errno.EINVAL, "the volume keeps no data in the metadata: its inline_bytes is 0")
         each = left = reach = SPILL_MAX
     for new in op.slices:

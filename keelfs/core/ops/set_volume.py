@@ -3,7 +3,7 @@
 `settings_json` holds the settings to change, which must be in CHANGEABLE or NOTED; the others determine the data layout. With
 `acl` false, existing ACLs are kept but not enforced; when it is switched on again, they apply as before. A capacity may be
 below the present usage; then nothing can grow until enough is freed. `trash_days` creates the trash, or lets it expire
-(trash.py). `compression` and `encryption` have rules of their own (data/sealing.py), and so has `sources` (data/sources.py).
+(trash.py). `compression` and `encryption` have rules of their own (data/encoding.py), and so has `sources` (data/sources.py).
 `slices_from` is not stored: it raises the counter of slice numbers when the volume claims a store (cluster/forks.py).
 """
 
@@ -16,7 +16,7 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.cluster import forks
 from keelfs.core.context import Context, load_known, load_volume
-from keelfs.core.data import sealing, sources
+from keelfs.core.data import encoding, sources
 from keelfs.core.entry import Arrivals, Result, SetVolume
 from keelfs.core.errors import FsError
 from keelfs.core.inode import inode_creation
@@ -38,7 +38,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     floor = changes.pop("slices_from", 0)
     if type(floor) is not int or type(changes.get("store_lost", "")) is not str:
         raise FsError(errno.EINVAL, "slices_from must be a number, and store_lost a text")
-    changeable = CHANGEABLE | sealing.SETTINGS | {sources.SETTING}
+    changeable = CHANGEABLE | encoding.SETTINGS | {sources.SETTING}
     fixed = sorted(changes.keys() - changeable - NOTED)
     if fixed:
         raise FsError(errno.EINVAL, f"{fixed[0][:40]} cannot be changed; what can is {', '.join(sorted(changeable))}")
@@ -46,8 +46,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     if changes.get("store_lost") == "":
         del changes["store_lost"]
         old.pop("store_lost", None)
-    if not sealing.SETTINGS.isdisjoint(changes):
-        changes = sealing.changed(old, changes, inode_creation.counter(txn, keys.NEXT_SLICE))
+    if not encoding.SETTINGS.isdisjoint(changes):
+        changes = encoding.changed(old, changes, inode_creation.counter(txn, keys.NEXT_SLICE))
     text = json.dumps(sources.checked(old | changes), sort_keys=True, separators=(",", ":"))
     settings = parse_settings(text)
     arrivals: Arrivals = ()

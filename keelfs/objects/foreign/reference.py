@@ -39,12 +39,12 @@ def encode(reference: Reference, block_id: BlockId) -> bytes:
     text = json.dumps(reference._asdict() | {"block": block_id}, ensure_ascii=False).encode()
     if len(text) > _TEXT_BYTES:
         raise ValueError(f"the names of {reference} are too long for a reference")
-    return _sealed(text.ljust(_TEXT_BYTES), block_id)
+    return _with_footer(text.ljust(_TEXT_BYTES), block_id)
 
 
 def parse(data: bytes, block_id: BlockId) -> Reference | None:
     """The reference in a whole object. None unless it is an intact reference, and that of this block."""
-    if len(data) != REFERENCE_BYTES or data != _sealed(data[:_TEXT_BYTES], block_id):
+    if len(data) != REFERENCE_BYTES or data != _with_footer(data[:_TEXT_BYTES], block_id):
         return None
     try:
         fields = json.loads(data[:_TEXT_BYTES].decode())
@@ -62,6 +62,6 @@ def check(data: bytes, block_id: BlockId) -> None:
         block.check(data, block_id)
 
 
-def _sealed(text: bytes, block_id: BlockId) -> bytes:
+def _with_footer(text: bytes, block_id: BlockId) -> bytes:
     head = text + FOOTER.pack(MAGIC, REFERENCE_VERSION, 0, 0, 0, _TEXT_BYTES, block_id.size, 0)[:-_CRC_BYTES]
     return head + int(google_crc32c.value(head)).to_bytes(_CRC_BYTES, "little")

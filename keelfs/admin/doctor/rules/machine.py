@@ -147,7 +147,9 @@ def server(fact: facts.Server) -> Verdicts:
     if fact.pid is not None:
         yield ok(f"process {fact.pid} runs")
     elif fact.blocker:
-        yield problem(f"the server cannot start: {fact.blocker}", "see 'Starting a server' in docs/operations/troubleshooting.md")
+        yield problem(
+            f"the server cannot start: {fact.blocker}", "see 'Starting a server' in docs/operations/troubleshooting.md"
+        )
     else:
         yield problem("no server runs", f"its log says why it ended; start it with systemd, or with: {fact.start}")
 

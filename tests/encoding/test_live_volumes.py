@@ -23,8 +23,8 @@ from keelfs.objects.stores import open_store
 from keelfs.protos import dump_frames
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, Process
+from tests.encoding.test_encoded_blocks import with_checksums
 from tests.integration.object_servers import CREDENTIALS
-from tests.sealing.test_sealed_blocks import with_checksums
 from tests.takeover.held import Held, children
 from tests.waiting import wait_for
 

@@ -15,9 +15,9 @@ import pytest
 
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, keelfs
+from tests.encoding.test_live_volumes import MARKER, any_has, marked
 from tests.integration.object_servers import CREDENTIALS, free_port
 from tests.kubernetes.harness.programs import CACHE
-from tests.sealing.test_live_volumes import MARKER, any_has, marked
 from tests.takeover.held import Held
 from tests.waiting import wait_for
 

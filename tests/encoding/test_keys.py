@@ -23,10 +23,10 @@ from keelfs.cli.commands import compact
 from keelfs.client.data.keyring import Keyring
 from keelfs.client.session.id_ranges import SLICES, IdRanges
 from keelfs.config.settings import Settings
-from keelfs.core.data import sealing
+from keelfs.core.data import encoding
 from keelfs.core.entry import Item, LeaseIds, SetVolume
 from keelfs.metaserver.leader.writes import Writes
-from keelfs.metaserver.settings import with_sealing_of
+from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects.block import BlockCorrupt, BlockId
 from keelfs.objects.encryption import Encryption
@@ -52,7 +52,7 @@ def changed(
     """The settings after `keelfs key`. With `next_slice`, a data key is added."""
     old = VolumeSettings.parse(json.dumps(settings)).encryption or Encryption()
     new = old.rotated(keys, "", (names or ObjectNames("v", uuid=settings["uuid"])) if next_slice else None)
-    return settings | sealing.changed(settings, {"encryption": new.describe()}, next_slice)
+    return settings | encoding.changed(settings, {"encryption": new.describe()}, next_slice)
 
 
 def keyring_of(settings: dict[str, Any], *keys: bytes) -> Keyring:
@@ -183,8 +183,8 @@ def test_a_mirror_that_lags_takes_no_key_away() -> None:
     assert keyring.first_slice == 200
     keyring.follow(lagging, may_go_back=True)
     assert keyring.first_slice == 100
-    assert json.loads(with_sealing_of(json.dumps(second), json.dumps(first | {"store": "own"}))) == second | {"store": "own"}
-    assert json.loads(with_sealing_of(json.dumps(first), json.dumps(second))) == second  # rotated during an attach
+    assert json.loads(with_encoding_of(json.dumps(second), json.dumps(first | {"store": "own"}))) == second | {"store": "own"}
+    assert json.loads(with_encoding_of(json.dumps(first), json.dumps(second))) == second  # rotated during an attach
 
 
 async def test_numbers_that_were_leased_before_a_new_key_and_arrive_after_it_are_not_used() -> None:
@@ -202,7 +202,7 @@ def test_inline_data_is_authenticated_and_older_data_stays_readable() -> None:
     first = changed({"uuid": "a"}, [OLD], 100)
     codec, lagging = keyring_of(changed(first, [OLD], 200), OLD).codec, keyring_of(first, OLD).codec
     stored = codec.encode_inline(b"data")
-    assert len(stored) == 4 + sealing.SPILL_EXTRA_BYTES
+    assert len(stored) == 4 + encoding.SPILL_EXTRA_BYTES
     assert stored[:20] != codec.encode_inline(b"data")[:20]
     assert [codec.inline(one) for one in (stored, lagging.encode_inline(b"data"), b"data")] == [b"data"] * 3
     for at in range(len(stored) - 16):  # up to the key's ID
@@ -218,7 +218,7 @@ async def test_only_encrypted_volumes_spill_without_inline_data(tmp_path: Path) 
         await harness.make_volume("plain", inline_bytes=0)
         accepted = []
         for volume, extra in (("secret", 0), ("secret", 1), ("plain", 0)):
-            peer, size = await harness.peer(volume=volume), 1 + sealing.SPILL_EXTRA_BYTES + extra
+            peer, size = await harness.peer(volume=volume), 1 + encoding.SPILL_EXTRA_BYTES + extra
             number = (await peer.change(lease_ids=pb.LeaseIds(kind=SLICES, count=1))).first
             commit = pb.CommitSlices(ino=ino_of(await peer.create(b"%d" % extra)), spills=True)
             commit.slices.add(slice=number, size=size, len=1, data=bytes(size))
@@ -272,11 +272,11 @@ def test_no_change_can_lose_a_data_key() -> None:
         (following | {"data_keys": keys[1:]}, errno.EINVAL),
         (following | {"data_keys": [keys[0] | {"first": {"a": 150}}, keys[1]]}, errno.EINVAL),
         (following | {"data_keys": [*keys, keys[0] | {"first": {"b": None}}]}, errno.EINVAL),
-        (following | {"data_keys": keys * sealing.DATA_KEYS_MAX}, errno.E2BIG),
+        (following | {"data_keys": keys * encoding.DATA_KEYS_MAX}, errno.E2BIG),
         *((wrong, errno.EINVAL) for wrong in (None, [], {}, following | {"data_keys": [1]}, following | {"serial": "3"})),
     ):
         with pytest.raises(FsError) as refused:
-            sealing.changed(second, {"encryption": given}, 300)
+            encoding.changed(second, {"encryption": given}, 300)
         assert refused.value.errno == code
 
 
@@ -290,18 +290,18 @@ async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path:
                 return str(error.details())
             return ""
 
-        await harness.peer(unseals=0)
+        await harness.peer(decodes=0)
         assert "unmount them first" in await refusal(encryption=Encryption.new(OLD).describe())
         assert "must be one of" in await refusal(compression="gzip")
         assert not await refusal(compression="none")
-        await harness.peer(unseals=0)
+        await harness.peer(decodes=0)
         assert not await refusal(compression="lz4")
         with pytest.raises(Disconnected, match="too old"):
-            await harness.peer(unseals=0)
-        await harness.peer(unseals=1)
+            await harness.peer(decodes=0)
+        await harness.peer(decodes=1)
         await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
         with pytest.raises(Disconnected, match="too old"):
-            await harness.peer(volume="secret", unseals=1)
+            await harness.peer(volume="secret", decodes=1)
 
 
 @pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")
