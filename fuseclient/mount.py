@@ -57,12 +57,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.files.quota_reservation import QuotaReservation
     from keelfs.client.session.terms import Terms
     from keelfs.client.statistics.meter import RequestMeter
     from keelfs.fuseclient.takeover.worker import Worker
     from keelfs.objects.volume_settings import VolumeSettings
-    from keelfs.objects.volume_store import VolumeStore
 
     #: Publishes the statistics, if there are any, while the mount lasts.
     Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]

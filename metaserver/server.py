@@ -34,6 +34,8 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import uvloop
 
+from keelfs.base import descriptor_limit
+from keelfs.base.errors import ClientError
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.permits import REVIEW_S
@@ -124,7 +126,7 @@ class Server:
         make_replication: Callable[[ServerConfig, StateMachine], Replication] = replication_for,
     ) -> None:
         config.validate()
-        sessions_max = descriptors.sessions(config.sessions_max, descriptors.raised(config.sessions_max))
+        sessions_max = descriptors.sessions(config.sessions_max, descriptor_limit.raised(config.sessions_max))
         self.config = config = replace(config, sessions_max=sessions_max)
         self._end: asyncio.Future[ServerError | None] = asyncio.get_running_loop().create_future()
         self._tasks: list[asyncio.Task[None]] = []
@@ -403,7 +405,7 @@ class Server:
         """Stop the server because of an error that it cannot recover from."""
         if self._end.done():
             return
-        if not isinstance(error, ServerError | StoreError | ReplicationError | OSError):
+        if not isinstance(error, ServerError | StoreError | ReplicationError | ClientError | OSError):
             _log.error("the server stops because of a bug or damage", exc_info=error)
         self._end.set_result(_explain(error if isinstance(error, Exception) else RuntimeError(repr(error)), self.config))
 

@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from keelfs.protos.errors import FormatError
+from keelfs.base.errors import FormatError
 
 MAGIC: Final = b"KEELDUMP"
 VERSION: Final = 1

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from keelfs.protos.errors import FormatError
+from keelfs.base.errors import FormatError
 
 MAGIC: Final = b"KEELFS1\n"
 LENGTH_BYTES: Final = 4

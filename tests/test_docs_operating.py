@@ -15,10 +15,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from keelfs.admin.fsck.quota_check import Recount
 from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
 from keelfs.admin.volume.cloning import Cloned
 from keelfs.admin.volume.compaction import Report
-from keelfs.admin.volume.quota_check import Recount
 from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Change
 from keelfs.cli.commands import certs, changelog, clone, compact, gc, info, mirror, quota, status, summary, volume

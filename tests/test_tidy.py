@@ -25,7 +25,7 @@ MODULES = sorted(
 MAY_IMPORT = {
     "protos": set(),
     "raft": {"protos"},
-    "metaserver/core": {"keelfs.protos.errors"},
+    "metaserver/core": {"keelfs.base.errors"},
     "metaserver/store": {"keelfs.core"},
     "metaserver": {"raft", "protos"},
     "fuseclient": {"protos"},
@@ -140,7 +140,7 @@ def test_imports_follow_the_arrows(path: Path) -> None:
 def test_the_state_machine_is_pure(path: Path) -> None:
     for module in imports(ast.parse(path.read_text())):
         top = module.split(".")[0]
-        assert top in sys.stdlib_module_names or module.startswith(("keelfs.core", "keelfs.protos.errors")), module
+        assert top in sys.stdlib_module_names or module.startswith(("keelfs.core", "keelfs.base.errors")), module
         assert top not in IMPURE, f"the state machine may not import {top}"
 
 

@@ -27,13 +27,13 @@ from bench.programs import BenchError
 from bench.sessions import reports
 from bench.sessions.shared_time import SharedTime
 from bench.sessions.simulated import SimulatedMount
+from keelfs.base import descriptor_limit
 from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.core.access.grant import Grant, Role
 from keelfs.metaserver.access import tokens
-from keelfs.metaserver.port import descriptors
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import load_certificates
 
@@ -136,7 +136,7 @@ async def _serve(mounts: _Mounts) -> None:
 
 
 if __name__ == "__main__":
-    descriptors.raised()
+    descriptor_limit.raised()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),

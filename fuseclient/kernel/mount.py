@@ -18,15 +18,15 @@ import stat
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import mounted_at
 
 log = logging.getLogger(__name__)
 
 DEVICE: Final = "/dev/fuse"
 READ_AHEAD_KIB: Final = 1024
-_MOUNTINFO: Final = "/proc/self/mountinfo"
 _FUSERMOUNT: Final = "fusermount3"
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
@@ -61,37 +61,6 @@ class MountOptions:
     def fsname_option(self) -> str:
         """For libfuse and fusermount3, which split their options at commas. The URL of several nodes has commas."""
         return "fsname=" + self.fsname.replace("\\", "\\\\").replace(",", "\\,")
-
-
-class MountedAt(NamedTuple):
-    """One line of mountinfo."""
-
-    device: str  # major:minor
-    path: str
-    fstype: str
-
-
-def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
-    """The lines of a mountinfo file. Any user can put any bytes into a mount's name; of line breaks, only \\n is escaped."""
-    return os.fsdecode(table.read_bytes()).split("\n")[:-1]
-
-
-def mounted_at(path: str) -> MountedAt | None:
-    """The mount on exactly this absolute path, the latest if there are several."""
-    found = None
-    for line in mount_lines():
-        fields, _, rest = line.partition(" - ")
-        columns = fields.split(" ")
-        where = _unescape(columns[4])
-        if where == path:
-            found = MountedAt(columns[2], where, rest.split(" ", 1)[0])
-    return found
-
-
-def _unescape(text: str) -> str:
-    """Decode the octal escapes that mountinfo uses for blanks and backslashes."""
-    head, *parts = text.split("\\")
-    return head + "".join(chr(int(part[:3], 8)) + part[3:] for part in parts)
 
 
 class Mount:

@@ -19,7 +19,7 @@ import subprocess
 from collections.abc import Iterator
 from typing import Final
 
-from keelfs.fuseclient.kernel.mount import mounted_at
+from keelfs.base.mount_table import mounted_at
 
 _CONNECTIONS: Final = "/sys/fs/fuse/connections"
 _SCRIPT: Final = "trap 'echo 1; exit' USR1; read _; echo 1"

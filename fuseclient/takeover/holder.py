@@ -29,8 +29,8 @@ from typing import Final, Protocol
 import structlog
 
 from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import mounted_at
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.fuseclient.kernel.mount import mounted_at
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.child import Child
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved

@@ -33,7 +33,7 @@ class DirectorySyncs:
         with turns.lock:
             if turns.succeeded <= too_early:
                 turns.begun += 1
-                _sync(path)
+                sync_directory(path)
                 turns.succeeded = turns.begun
 
 
@@ -48,10 +48,10 @@ def make_directory(path: str | os.PathLike[str], mode: int = 0o700) -> None:
     if not os.path.isdir(path):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), os.fspath(path))
     with contextlib.suppress(PermissionError):  # one may create names in a directory that one cannot read
-        _sync(parent)
+        sync_directory(parent)
 
 
-def _sync(path: str) -> None:
+def sync_directory(path: str) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

@@ -1,10 +1,26 @@
-"""The client's exceptions. FsError becomes the errno of a system call; ClientError ends a command, unless it is handled."""
+"""The exceptions that cross packages. FsError becomes the errno of a system call; ClientError ends a command, unless it is
+handled."""
 
 from __future__ import annotations
 
-from keelfs.protos.errors import FsError
+import errno as _errno
 
-__all__ = ["ClientError", "FsError", "Refusal"]
+
+class FsError(Exception):
+    """A file-system operation failed. `errno` is what the program's system call returns."""
+
+    def __init__(self, errno: int, detail: str = "") -> None:
+        super().__init__(errno, detail)
+        self.errno = errno
+        self.detail = detail
+
+    def __str__(self) -> str:
+        name = _errno.errorcode.get(self.errno, str(self.errno))
+        return f"{name}: {self.detail}" if self.detail else name
+
+
+class FormatError(ValueError):
+    """Received bytes do not have the expected format."""
 
 
 class Refusal(FsError):
@@ -12,7 +28,7 @@ class Refusal(FsError):
 
 
 class ClientError(Exception):
-    """Base class of the errors of `fuseclient` and `keelfs`. A message for the user says what failed, why, and what to do.
+    """Base class of the errors of clients and commands. The message says what failed, why, and what to do.
     `exit_code`: of the process (docs/reference/commands.md). `errno`: of a server's refusal, or 0."""
 
     def __init__(self, message: str, *, exit_code: int = 1, errno: int = 0) -> None:

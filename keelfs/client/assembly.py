@@ -24,6 +24,7 @@ from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
 from keelfs.client.data.keyring import unlocked_keyring
 from keelfs.client.data.owner_watch import watch_owner
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.shelter import Shelter
 from keelfs.client.lease.leasing_client import LeasingClient
@@ -38,7 +39,6 @@ from keelfs.objects.object_store import NoCredentials, ObjectDenied, store_error
 from keelfs.objects.ownership import Holder, NotOwner
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability
-from keelfs.objects.volume_store import VolumeStore
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:

@@ -19,16 +19,15 @@ from typing import NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.mount_table import mount_lines, unescape
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import TOKEN_VARIABLE, Settings, settings
-from keelfs.fuseclient.kernel.mount import mount_lines
 
 FS_TYPE = "fuse.keelfs"
 IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
 _LINKS_MAX = 40
 _USER = re.compile(r"\buser_id=(\d+)")
-_OCTAL = re.compile(r"\\([0-7]{3})")
 
 
 def admin_address(server: Address) -> str:
@@ -49,11 +48,6 @@ class Mount(NamedTuple):
         return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if below == b"." else below) if part)
 
 
-def _unescape(text: str) -> str:
-    """mountinfo writes blanks and backslashes as octal (proc_pid_mountinfo(5))."""
-    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), text)
-
-
 def keelfs_mounts() -> list[Mount]:
     """Every KeelFS mount that this process sees, later ones last."""
     found = []
@@ -63,7 +57,7 @@ def keelfs_mounts() -> list[Mount]:
         if kind == FS_TYPE:
             root, mountpoint, options = before.split(" ")[3:6]
             user = _USER.search(after.rpartition(" ")[2])
-            place = Path(_unescape(mountpoint)), _unescape(source), Path(_unescape(root))
+            place = Path(unescape(mountpoint)), unescape(source), Path(unescape(root))
             found.append(Mount(*place, int(user[1]) if user else 0, options.startswith("ro")))
     return found
 

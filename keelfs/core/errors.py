@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from keelfs.protos.errors import FsError
+from keelfs.base.errors import FsError
 
 __all__ = ["DETERMINISTIC", "CorruptState", "FsError"]
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
+from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import Access, TlsFiles
@@ -19,7 +20,6 @@ from keelfs.config.settings import settings
 from keelfs.gateway import serving
 from keelfs.gateway.tenants import Tenants
 from keelfs.gateway.tree import Tree
-from keelfs.metaserver.port import descriptors
 
 if TYPE_CHECKING:
     import socket
@@ -83,7 +83,7 @@ async def run(
     except (ValueError, OSError) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     app, tenants = _assemble(protocol, keys, own)
-    descriptors.raised(serving.CONNECTIONS_MAX)
+    descriptor_limit.raised(serving.CONNECTIONS_MAX)
     config = serving.configure(app, *https)
     try:
         await tenants.start()

@@ -14,7 +14,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from keelfs.base.errors import FsError
 from keelfs.client.group.listener import raise_descriptor_limit
-from keelfs.dashboard.serving import http_config
+from keelfs.web_server import http_config
 
 if TYPE_CHECKING:
     import socket

@@ -10,10 +10,10 @@ Rules
  - Only the cluster that the record names deletes objects, and only for that volume (`deletable_above`). It reads the record
    before each batch, so an owner that was replaced stops even if it has not been told.
  - A writable mount requires ownership, too. The leader and the mounts keep reading the record (metaserver/data/store_watch.py).
- - keelfs/admin/volume/store_owner.py decides who becomes the owner.
+ - keelfs/admin/stores/store_owner.py decides who becomes the owner.
 
 Without a record, the objects belong to the volume with that prefix. A mirror's own store has the object `keelfs-mirror`
-instead, until the mirror is promoted (keelfs/admin/mirror/mirror_store.py).
+instead, until the mirror is promoted (keelfs/admin/stores/mirror_store.py).
 """
 
 from __future__ import annotations

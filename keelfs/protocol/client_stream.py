@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.errors import FormatError
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.errors import FormatError
 from keelfs.protos.framing import MAGIC, PING, SERVER_FRAME_BYTES_MAX, Deframer, FrameTooLong, NotOurs, framed
 
 if TYPE_CHECKING:

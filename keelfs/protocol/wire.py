@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.errors import FormatError
 from keelfs.core import entry as ops
 from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
@@ -23,11 +24,9 @@ from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
 from keelfs.core.ops import repack
 from keelfs.core.space.usage import charged_attributes
-from keelfs.metaserver.errors import MetaserverError
-from keelfs.metaserver.session.lease_period import RANDOM_BYTES
-from keelfs.metaserver.session.open_files import HELD_MAX
 from keelfs.protos import meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
+from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,7 +63,7 @@ _KEPT_CREDS_MAX: Final = 4096
 _kept_creds: dict[tuple[int, int], ops.Cred] = {}
 
 
-class FrameError(MetaserverError):
+class FrameError(FormatError):
     """The client violated the protocol, and the stream must end. The message names the rule."""
 
 

@@ -32,9 +32,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from keelfs.raft.consensus.membership import NAME
-from keelfs.raft.errors import ReplicationError
-from keelfs.raft.log.disk import RealDisk
+from keelfs.base.directory_syncs import make_directory, sync_directory
+from keelfs.base.errors import ClientError
+from keelfs.base.names import NAME
 
 CA_NAME: Final = "ca"
 CA_DAYS: Final = 3652
@@ -47,7 +47,7 @@ FILE_BYTES_MAX: Final = 256 << 10
 _HOST_MAX: Final = 253
 
 
-class CertificateError(ReplicationError):
+class CertificateError(ClientError):
     """A certificate or key cannot be made, read or used. The text is a complete message and contains no part of a key."""
 
 
@@ -148,7 +148,7 @@ def renew(path: Path, *, days: int = LEAF_DAYS, clock: Callable[[], float] = tim
             make_client(draft, old.name, days=days, clock=clock)
         os.replace(draft / f"{old.name}.key", path.with_suffix(".key"))
         os.replace(draft / f"{old.name}.crt", path)
-    RealDisk().sync_directory(str(directory))
+    sync_directory(str(directory))
     return path
 
 
@@ -398,7 +398,7 @@ def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _make_directory(directory: Path) -> None:
     try:
-        RealDisk().make_directory(os.fspath(directory))
+        make_directory(os.fspath(directory))
     except OSError as error:
         raise CertificateError(f"{directory}: {error.strerror}") from error
 
@@ -447,7 +447,7 @@ def write_file(path: Path, data: bytes, mode: int, *, replace: bool = False) -> 
             (os.replace if replace else os.link)(draft, path)  # link fails when the name is taken
         finally:
             draft.unlink(missing_ok=True)
-        RealDisk().sync_directory(str(path.parent))
+        sync_directory(str(path.parent))
     except FileExistsError as error:
         raise CertificateError(f"{path} exists, and is not overwritten; {_instead(path.stem)}") from error
     except OSError as error:

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
+    from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.session.slice_service import MetaSliceService
     from keelfs.objects.foreign.bucket import Foreign
     from keelfs.objects.volume_settings import VolumeSettings
-    from keelfs.objects.volume_store import VolumeStore
     from keelfs.transfer.parallel import Threads
 
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.

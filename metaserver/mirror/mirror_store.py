@@ -1,6 +1,6 @@
 """Tracks the copying of file data to a mirror's own store: which slices are new, and how far the copying has come.
 
-A separate process copies the data (keelfs/admin/mirror/mirror_copying.py). It is started here and ends with the leadership.
+A separate process copies the data (keelfs/admin/stores/mirror_copying.py). It is started here and ends with the leadership.
 It asks
 first for all slices in use, and then repeatedly for new ones. These are kept in memory, up to a limit. A process that asks too
 late, or asks a new leader, must list everything again. The same applies when a directory is moved to where data is copied.

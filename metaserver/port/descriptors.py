@@ -6,7 +6,6 @@ The reserve is for the log, the state, the changelog, state images, child proces
 
 from __future__ import annotations
 
-import resource
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 RESERVED: Final = 512
-WANTED: Final = 1 << 16  # the limit that a server sets at its start, if the hard limit allows it
 ENOUGH: Final = 4224  # for SESSIONS_MIN
 SESSIONS_MIN: Final = 1024
 ADMIN_COST: Final = 3  # descriptors per connection to the admin port (admin_port.py)
@@ -31,18 +29,6 @@ _REPLACED_MAX: Final = 256  # connections of replaced streams that are still clo
 class Shares(NamedTuple):
     clients: PortLimits
     admin: PortLimits
-
-
-def raised(sessions: int = 0) -> int:
-    """Raise the process's limit to WANTED, or to twice the sessions, as far as allowed. Returns the new limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    unlimited = resource.RLIM_INFINITY
-    most = max(WANTED, 2 * sessions)
-    wanted = most if hard == unlimited else min(most, hard)
-    if soft != unlimited and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        return wanted
-    return most if soft == unlimited else soft
 
 
 def sessions(wanted: int, limit: int) -> int:

@@ -13,6 +13,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from keelfs.base import descriptor_limit
 from keelfs.metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, SOCKETS, ServerError, split_address
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
@@ -88,7 +89,7 @@ class Ports:
         for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
-        limits = descriptors.shares(config, descriptors.raised(config.sessions_max))
+        limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
         self._clients = FramedListener(self._streams, self._on_fatal, for_clients, limits.clients)
         self._grpc = AdminPort(
             self._make_grpc,

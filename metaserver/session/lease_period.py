@@ -9,9 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S
+from keelfs.protos.session_limits import RANDOM_BYTES
 
-#: A client may choose exactly so many bytes of its secret (wire.py). With more, it would choose its period.
-RANDOM_BYTES: Final = 32
 #: The period grows by a second for each SESSIONS_PER_S open sessions beyond CROWD.
 CROWD: Final = 1024
 SESSIONS_PER_S: Final = 64

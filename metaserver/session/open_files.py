@@ -19,8 +19,8 @@ from itertools import chain
 from typing import Final
 
 from keelfs.core.errors import FsError
+from keelfs.protos.session_limits import HELD_MAX
 
-HELD_MAX: Final = 1 << 18
 #: What a session may still have while its identity is at its limit.
 RESTRICTED_MAX: Final = 1024
 _STEP: Final = 4096  # inodes

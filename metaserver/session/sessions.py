@@ -34,6 +34,7 @@ from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
 from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
+from keelfs.protos.session_limits import RANDOM_BYTES
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ class Sessions:
         *,
         ttl_s: float,
         sessions_max: int,
-        make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(lease_period.RANDOM_BYTES),
+        make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(RANDOM_BYTES),
         is_needed: Callable[[LiveSession], bool] = lambda session: True,
     ) -> None:
         """`is_needed`: whether the client would lose anything if the session were closed."""

@@ -11,17 +11,16 @@ Pure. node.py decides when a change is allowed (one at a time, only on a leader 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from keelfs.base.names import NAME
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.errors import Refused
 
 MEMBERS_MAX: Final = 9
 ADDRESS_MAX: Final = 256
-NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?", re.ASCII)
 EINVAL: Final = 22
 EBUSY: Final = 16
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
-from keelfs.raft.consensus.membership import NAME
+from keelfs.base.names import NAME
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import atomic_file
 from keelfs.raft.log.reserve import Reserve

@@ -21,9 +21,9 @@ from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.names import NAME
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.consensus import messages as m
-from keelfs.raft.consensus.membership import NAME
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, Entry
 

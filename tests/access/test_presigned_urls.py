@@ -29,6 +29,7 @@ from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data import compaction
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access, TlsFiles
@@ -43,7 +44,6 @@ from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.s3 import Bucket, S3Store
 from keelfs.objects.signing import put_headers
-from keelfs.objects.volume_store import VolumeStore
 from keelfs.protos import admin_pb2, dump_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S

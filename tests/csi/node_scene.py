@@ -16,10 +16,10 @@ from typing import Any, Final
 import grpc
 import pytest
 
+from keelfs.base.mount_table import mount_lines
 from keelfs.config import own_certificates
 from keelfs.csi import names
 from keelfs.csi.serving import Mode
-from keelfs.fuseclient.kernel.mount import mount_lines
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 from keelfs.tls.certificates import make_missing

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from keelfs.base import mount_table
 from keelfs.csi import api
 from keelfs.csi.node import mount as node_mount
 from keelfs.csi.node.cluster import Cluster
@@ -19,7 +20,6 @@ from keelfs.csi.node.host import Host, Times
 from keelfs.csi.node.record import Record, Staged
 from keelfs.csi.node.settings import NodeSettings
 from keelfs.csi.node.state_dir import StateDir
-from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.status import State, Status, write_status
 from tests.waiting import until
@@ -46,7 +46,7 @@ def fetch(monkeypatch: pytest.MonkeyPatch) -> Mock:
 @pytest.fixture
 def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> node_mount.Mount:
     """It has served, and has lost its last volume. Then the driver has restarted."""
-    monkeypatch.setattr(kernel_mount, "mounted_at", lambda path: kernel_mount.MountedAt("0:1", path, "fuse.keelfs"))
+    monkeypatch.setattr(mount_table, "mounted_at", lambda path: mount_table.MountedAt("0:1", path, "fuse.keelfs"))
     monkeypatch.setattr(node_mount, "Call", lambda *_, **__: AsyncMock())
     (tmp_path / "id/state").mkdir(parents=True)
     write_status(tmp_path / "id/state", Status(State.SERVING, holder="first"))

@@ -13,12 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx2
 import pytest
 
+from keelfs.base.mount_table import mount_lines
 from keelfs.csi.api import Api
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from keelfs.csi.sidecar import admission, certificate, layout, mounter, webhook
 from keelfs.csi.sidecar.injection import Template
 from keelfs.csi.sidecar.tokens import Renewer, User
-from keelfs.fuseclient.kernel.mount import mount_lines
 from keelfs.metaserver.access import tokens
 from keelfs.tls.certificates import make_missing
 from tests.conftest import WHY_NOT

@@ -17,10 +17,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from uvicorn.server import ServerState
 
+from keelfs import web_server
 from keelfs.admin.node import cluster_view
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, serving
+from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages
 from keelfs.dashboard.answers import Answers, Pace, Question
 from keelfs.dashboard.clients import Line
 from keelfs.dashboard.visit import Fields
@@ -190,7 +191,7 @@ async def test_a_client_that_never_reads_loses_its_connection():
         return SimpleNamespace(cancel=lambda: None)
 
     loop, timers, state, (ours, theirs) = asyncio.get_running_loop(), [], ServerState(), socket.socketpair()
-    connection = serving._Connection(uvicorn.Config(app, ws="none", log_config=None), state, {})  # noqa: SLF001
+    connection = web_server._Connection(uvicorn.Config(app, ws="none", log_config=None), state, {})  # noqa: SLF001
     connection.loop = SimpleNamespace(create_task=loop.create_task, call_later=call_later)
     with theirs:
         await loop.connect_accepted_socket(lambda: connection, ours)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs.admin.volume.garbage import needed
+from keelfs.admin.stores.garbage import needed
 from keelfs.base.errors import ClientError
 from keelfs.objects import garbage, sharing
 from keelfs.objects.garbage import Kind, Needed, SliceSet, slice_of

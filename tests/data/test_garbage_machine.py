@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from keelfs.admin.volume.garbage import needed
+from keelfs.admin.stores.garbage import needed
 from keelfs.core import entry as e
 from keelfs.core import invariants, reads
 from keelfs.core.entry import ROOT, Item

@@ -12,13 +12,13 @@ from keelfs.base.errors import FsError
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames, object_key
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import open_volume
 from keelfs.objects.tiered_store import Tier, TieredStore
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 from tests.contracts.memory_store import MemoryStore
 from tests.waiting import wait_for
 

@@ -21,12 +21,12 @@ from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.operations import FATTR_MODE
 from keelfs.core.entry import RENAME_EXCHANGE
 from keelfs.metaserver.session import dormant
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until

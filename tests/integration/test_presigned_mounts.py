@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from jepsen.programs import ProgramError
-from keelfs.admin.volume.moving import move
+from keelfs.admin.stores.moving import move
 from keelfs.core.cluster.forks import APART
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store

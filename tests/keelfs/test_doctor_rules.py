@@ -11,6 +11,7 @@ from keelfs.admin.doctor import checks
 from keelfs.admin.doctor import facts as f
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import VolumeBackup
+from keelfs.base import descriptor_limit
 from keelfs.client.session.terms import Terms
 from keelfs.core.access.grant import Grant, Role
 from keelfs.fuseclient.kernel.negotiation import WANTED
@@ -152,7 +153,7 @@ def test_a_missing_fact_is_reported_once():
 
 def test_the_limit_of_descriptors_is_the_one_that_a_server_needs(tmp_path):
     config = ServerConfig(tmp_path, sessions_max=descriptors.SESSIONS_MIN)
-    plenty = descriptors.shares(config, descriptors.WANTED)
+    plenty = descriptors.shares(config, descriptor_limit.WANTED)
     assert descriptors.shares(config, descriptors.ENOUGH) == plenty != descriptors.shares(config, descriptors.ENOUGH - 1)
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from keelfs.admin.doctor import scope
 from keelfs.admin.mounting import unmounting
+from keelfs.base.mount_table import mounted_at
 from keelfs.config.target import Mount, keelfs_mounts
-from keelfs.fuseclient.kernel.mount import mounted_at
 
 
 @pytest.mark.parametrize("name", [b"\xff", b"a\rb", b"a\x0cb", "a\u2028b".encode()])

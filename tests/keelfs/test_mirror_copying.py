@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.mirror import mirror_copying, mirror_store
-from keelfs.admin.mirror.mirror_copying import Replacement, Worker
-from keelfs.admin.mirror.mirror_store import claim
+from keelfs.admin.stores import mirror_copying, mirror_store
+from keelfs.admin.stores.mirror_copying import Replacement, Worker
+from keelfs.admin.stores.mirror_store import claim
 from keelfs.base.errors import ClientError
 from keelfs.objects import block, ownership, sharing
 from keelfs.objects.block import BlockId

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.volume.quota_check import recount
+from keelfs.admin.fsck.quota_check import recount
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.entry import ROOT

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.volume import store_owner
-from keelfs.admin.volume.store_owner import Effort, claim
+from keelfs.admin.stores import store_owner
+from keelfs.admin.stores.store_owner import Effort, claim
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.objects import ownership

@@ -13,8 +13,9 @@ from types import SimpleNamespace
 import pytest
 from conftest import need_fuse
 
+from keelfs.base.mount_table import mounted_at
 from keelfs.fuseclient.kernel import mount as m
-from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount, mounted_at, unmount
+from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount, unmount
 
 HERE = Path(__file__).parent
 

@@ -18,11 +18,12 @@ from stream_peer import Harness, Peer, ino_of, serving
 from keelfs.admin.node import cluster_view, image_download, node_directory
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.node.node_settings import complete
-from keelfs.admin.volume import store_owner
+from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
 from keelfs.client.data import owner_watch
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.entry import LEASE_SLICES
@@ -30,7 +31,6 @@ from keelfs.metaserver.leader import distances
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 from keelfs.protos import meta_pb2 as pb
 
 N1 = complete(name="n1", listen="127.0.0.1:100")

@@ -11,9 +11,9 @@ import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
 from keelfs.core import volumes
-from keelfs.metaserver.session.open_files import HELD_MAX
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.session_limits import HELD_MAX
 from tests.waiting import until
 
 

@@ -24,6 +24,7 @@ import pytest
 
 from jepsen.programs import ProgramError
 from keelfs.admin.node.embedded import free_port_pair
+from keelfs.base import mount_table
 from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import settings
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -122,7 +123,7 @@ def test_the_worker_replaces_a_killed_holder(cluster: Cluster) -> None:
     holder = mount.holder
     os.kill(holder, signal.SIGTERM)
     wait_for(lambda: has_ended(holder), "the holder to end")
-    assert (mount.status.state, kernel_mount.mounted_at(str(mount.path))) == (State.ENDED, None)
+    assert (mount.status.state, mount_table.mounted_at(str(mount.path))) == (State.ENDED, None)
 
 
 def test_other_commands_work_after_a_takeover(cluster: Cluster) -> None:

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.s3 import Bucket
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.parallel import Threads
 from tests.integration.test_store_credentials import Gate

@@ -19,6 +19,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
 from keelfs.objects.codec import Codec
@@ -27,7 +28,6 @@ from keelfs.objects.foreign.reference import Reference
 from keelfs.objects.layout import object_key
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 from tests.integration.test_store_credentials import Gate
 from tests.transfer.lake import MIB, Lake
 

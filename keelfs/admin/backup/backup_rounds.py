@@ -22,7 +22,7 @@ import structlog
 
 from keelfs.admin.backup import backups
 from keelfs.admin.backup.backups import Backup
-from keelfs.admin.volume.store_owner import claim
+from keelfs.admin.stores.store_owner import claim
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.objects.stores import is_local, open_store

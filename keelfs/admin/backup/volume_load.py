@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from keelfs.admin.volume import store_owner
+from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode

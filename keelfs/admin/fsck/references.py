@@ -11,9 +11,9 @@ from typing import Final
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.objects import THREADS, Fault, why_bad
 from keelfs.admin.fsck.slice_table import SliceTable
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 
 _BATCH: Final = 1024
 

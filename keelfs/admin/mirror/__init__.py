@@ -1,1 +1,1 @@
-"""Mirrors as the commands make and fill them."""
+"""Creates mirrors, and finds what a failover has lost."""

@@ -22,11 +22,11 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.admin.mirror import mirror_store, node_grant
-from keelfs.admin.node import node_directory
+from keelfs.admin.node import node_directory, node_grant
 from keelfs.admin.node.image_download import download
 from keelfs.admin.node.local_plan import holder
 from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin.stores import mirror_store
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError

@@ -19,10 +19,11 @@ from typing import Final, NamedTuple
 from keelfs.base.console import counted, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.mount_table import mount_lines, mounted_at
 from keelfs.base.pidfd import pidfd_open
 from keelfs.config.mounted import MountRecord, log_path, socket_path
 from keelfs.config.target import FS_TYPE
-from keelfs.fuseclient.kernel.mount import mount_lines, mounted_at, unmount
+from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of
 
 NOTICE_S: Final = 2.0

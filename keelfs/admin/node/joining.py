@@ -10,7 +10,7 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.mirror import node_grant
+from keelfs.admin.node import node_grant
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 

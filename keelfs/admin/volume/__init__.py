@@ -1,1 +1,1 @@
-"""Volumes: making, moving, cloning, compacting and looking through them."""
+"""Volumes: creating, cloning and compacting them, and their trash."""

@@ -23,6 +23,7 @@ from keelfs.client.data.compaction import ASKED
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient, Timeouts
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access
@@ -36,7 +37,6 @@ from keelfs.objects.ownership import Holder
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.objects.volume_store import VolumeStore
 from keelfs.protos import meta_pb2 as pb
 
 _FILES_AT_ONCE: Final = 8

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from keelfs.admin.volume.trash_view import Removed
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
 from keelfs.client.session.meta_client import MetaClient, Timeouts
@@ -23,7 +23,6 @@ from keelfs.core.model import NAME_MAX
 from keelfs.core.tree import trash
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.errors import FsError
 
 _DIR: Final = 0o4
 

@@ -57,8 +57,8 @@ def webdav(url: _Url, options: Options, address: _Listen = "127.0.0.1:7441") -> 
 def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
     import uvloop
 
-    from keelfs.dashboard.serving import on_port
     from keelfs.gateway.running import run
+    from keelfs.web_server import on_port
 
     configure_logs(settings().log_level, settings().log_format, None)
     host, port = _address(listen, options)

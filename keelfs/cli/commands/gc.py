@@ -42,8 +42,8 @@ def gc(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
-    from keelfs.admin.volume.garbage import needed
-    from keelfs.admin.volume.store_owner import claim
+    from keelfs.admin.stores.garbage import needed
+    from keelfs.admin.stores.store_owner import claim
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store

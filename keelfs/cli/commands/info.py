@@ -135,9 +135,9 @@ def _ask_by_url(client: AdminClient, url: str, what: str) -> admin_pb2.InodeInfo
 
 def _sources(reply: admin_pb2.InodeInfoReply) -> list[str]:
     """The imported objects that the file's first slices refer to. Only the store knows them."""
+    from keelfs.client.data.volume_store import VolumeStore
     from keelfs.objects.object_store import ObjectStoreError
     from keelfs.objects.volume_settings import VolumeSettings
-    from keelfs.objects.volume_store import VolumeStore
 
     keys = {e.slice: e.objects[0] for chunk in reply.chunks for e in chunk.extents if e.objects}
     try:

@@ -94,7 +94,8 @@ def create(
     access: NodeAccess,
 ) -> None:
     """Create a mirror. An empty directory becomes its first node, with a copy of the source's metadata."""
-    from keelfs.admin.mirror import mirror_store, mirroring
+    from keelfs.admin.mirror import mirroring
+    from keelfs.admin.stores import mirror_store
 
     if not replace and not (at.name and at.client and (source or source_admin)):
         raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
@@ -202,7 +203,7 @@ def set_store(
     admin_at: AdminOption = "",
 ) -> None:
     """Set, replace or remove the mirror's own object store."""
-    from keelfs.admin.mirror import mirror_store
+    from keelfs.admin.stores import mirror_store
 
     with asked(server, admin_at) as client:
         if not client.mirror_status().mirrors:
@@ -231,7 +232,7 @@ def copy(
     as_json: JsonOption = False,
 ) -> None:
     """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
-    from keelfs.admin.mirror.mirror_copying import Worker
+    from keelfs.admin.stores.mirror_copying import Worker
     from keelfs.objects.copying import Pace
     from keelfs.objects.object_store import store_errors
 
@@ -335,7 +336,7 @@ def promote(
 def _claim_objects(client: AdminClient, *, force: bool) -> None:
     """Record this cluster as the owner of the objects in the volumes' stores. Volumes for which this fails are read-only for
     new mounts."""
-    from keelfs.admin.volume.store_owner import Effort, claim_at
+    from keelfs.admin.stores.store_owner import Effort, claim_at
 
     for volume in client.volumes():
         if not volume.destroyed and not volume.loading:

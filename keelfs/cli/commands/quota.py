@@ -263,7 +263,7 @@ def check_quotas(
     as_json: JsonOption = False,
 ) -> None:
     """Recount all usage while the volume is in use, and compare. Exit code 3: an account is wrong."""
-    from keelfs.admin.volume.quota_check import recount
+    from keelfs.admin.fsck.quota_check import recount
 
     with asked(target, admin_at) as client, byte_progress("reading the metadata") as advance:
         found = recount(client, advance)

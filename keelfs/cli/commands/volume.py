@@ -190,7 +190,7 @@ def set_volume(
     as_json: JsonOption = False,
 ) -> None:
     """Change the settings of a volume. Mounts follow a change of --acl when they are mounted again."""
-    from keelfs.admin.volume.moving import move
+    from keelfs.admin.stores.moving import move
 
     wanted = {
         "acl": acl,
@@ -259,7 +259,7 @@ def claim_volume(
     admin_at: AdminOption = "",
 ) -> None:
     """Take over a volume's objects from a lost cluster."""
-    from keelfs.admin.volume.store_owner import Effort, claim_at
+    from keelfs.admin.stores.store_owner import Effort, claim_at
 
     with asked(url, admin_at) as client:
         volume = client.volume(VolumeUrl.parse(url).volume)
@@ -269,7 +269,7 @@ def claim_volume(
 
 def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> str:
     """Why the volume's objects must not be deleted with it; empty if they are its own, or the store does not answer."""
-    from keelfs.admin.volume.store_owner import claim
+    from keelfs.admin.stores.store_owner import claim
     from keelfs.objects.object_store import ObjectStoreError
     from keelfs.objects.stores import open_store
 

@@ -20,8 +20,8 @@ from keelfs.objects.volume_settings import DataAccess
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
+    from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.volume_store import VolumeStore
 
 INTERVAL_S: Final = 15.0
 #: A report is repeated this often, because a new leader does not know it.

@@ -28,7 +28,7 @@ CHANGEABLE: Final = frozenset(
     {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
 )
 #: What commands record in the volume's settings: the results of its backups, and where its data is
-#: (keelfs/admin/volume/moving.py).
+#: (keelfs/admin/stores/moving.py).
 NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store", "store_lost"})
 
 

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING
 
 from grpc import StatusCode
 
-from keelfs.admin.mirror import mirror_store
-from keelfs.admin.volume import store_owner
+from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.csi.controller import ledger, volumes

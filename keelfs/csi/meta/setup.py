@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, Final
 
-from keelfs.admin.volume import formatting, store_owner
+from keelfs.admin.stores import store_owner
+from keelfs.admin.volume import formatting
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError

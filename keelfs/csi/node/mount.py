@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.csi.mount_options import Options
@@ -67,7 +68,7 @@ class Mount:
         has_passthrough = any(word.startswith("passthrough=") for word in record.options)
         self._state = StateDir(home / "state", record.user, has_passthrough=has_passthrough)
         self._pods = Succession(host, record, self._state, self.save)
-        self._mounted = kernel_mount.mounted_at(self.mountpoint)
+        self._mounted = mount_table.mounted_at(self.mountpoint)
         self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle
         self._wanted: tuple[object, Json, str] | None = None
         self._probe: Call | None = None
@@ -126,7 +127,7 @@ class Mount:
         self._note_serving()
 
     def is_bound(self, target: str) -> bool:
-        found = kernel_mount.mounted_at(target)
+        found = mount_table.mounted_at(target)
         return found is not None and self._mounted is not None and found.device == self._mounted.device
 
     async def bind(self, staged: Staged, target: str) -> None:
@@ -215,12 +216,12 @@ class Mount:
         source = str(credentials.secret.url(record.volume, record.path))
         options = Options.parse(record.options).for_kernel(source, squashed=record.squashed)
         self._state.keep_spare(kernel_mount.mount(self.mountpoint, replace(options, nonempty=True)).fd)
-        self._mounted, self._must_rebind = kernel_mount.mounted_at(self.mountpoint), True
+        self._mounted, self._must_rebind = mount_table.mounted_at(self.mountpoint), True
 
     async def _rebind(self) -> None:
         """Mount on top of the binds of a dead mount, because only that reaches running containers."""
         targets = [(staged, target) for staged in self.record.volumes.values() for target in staged.targets]
-        dead = [(staged, target) for staged, target in targets if kernel_mount.mounted_at(target) and not self.is_bound(target)]
+        dead = [(staged, target) for staged, target in targets if mount_table.mounted_at(target) and not self.is_bound(target)]
         self._must_rebind = False
         for staged, target in dead:
             try:

@@ -13,6 +13,7 @@ import structlog
 
 from keelfs.base.console import second_text
 from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import mounted_at
 from keelfs.csi.names import MOUNT_LABEL
 from keelfs.csi.node import caches, child
 from keelfs.csi.node.child_calls import Call
@@ -20,7 +21,6 @@ from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.host import Host
 from keelfs.csi.node.mount import RECORD, Mount
 from keelfs.csi.node.record import Record, Staged, remove_tree
-from keelfs.fuseclient.kernel.mount import mounted_at
 from keelfs.tls.certificate_expiry import WARN_BEFORE_S
 
 #: The values of the Secrets that a chore has read, by name and namespace.

@@ -14,6 +14,7 @@ import structlog
 from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import mounted_at
 from keelfs.config.target import FS_TYPE
 from keelfs.csi import names
 from keelfs.csi.node import arguments, child
@@ -22,7 +23,6 @@ from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.record import Record, Staged, Target
 from keelfs.csi.parameters import VolumeAttributes
 from keelfs.csi.serving import READ_ONLY_MODES, CsiError, Mode, OneAtATime, require
-from keelfs.fuseclient.kernel.mount import mounted_at
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 

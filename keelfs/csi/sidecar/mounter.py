@@ -18,6 +18,7 @@ from typing import Final
 
 import structlog
 
+from keelfs.base import mount_table
 from keelfs.csi.mount_options import Options
 from keelfs.csi.sidecar import layout
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -54,14 +55,14 @@ class ClaimMount:
                 mount.close()
                 mount = self._mount()
             # By force, because the kubelet's binds would keep the connection alive until all containers have ended.
-            while kernel_mount.mounted_at(self._path) is not None:
+            while mount_table.mounted_at(self._path) is not None:
                 kernel_mount.unmount(self._path, dead=True)
             with contextlib.closing(mount):
                 return not self.has_served or self._wait_until_stored(mount, listener)
 
     def _adopt(self) -> kernel_mount.Mount | None:
         """The mount of this container's predecessor, if its holder is alive."""
-        if (found := kernel_mount.mounted_at(self._path)) is None:
+        if (found := mount_table.mounted_at(self._path)) is None:
             return None
         self.has_served = True
         fd = descriptors.fetch(self._places.state / descriptors.HOLDER_SOCKET)
@@ -69,7 +70,7 @@ class ClaimMount:
 
     def _mount(self) -> kernel_mount.Mount:
         """A lost mount stays below the new one: programs have binds of it, and only a mount on top of it reaches them."""
-        if kernel_mount.mounted_at(self._path) is not None:
+        if mount_table.mounted_at(self._path) is not None:
             if self.has_served:
                 kernel_mount.abort(self._path)
             else:

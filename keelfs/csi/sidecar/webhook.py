@@ -19,13 +19,13 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
+from keelfs import web_server
 from keelfs.base.errors import ClientError
 from keelfs.csi.api import Api
 from keelfs.csi.sidecar import admission
 from keelfs.csi.sidecar.certificate import Certificate
 from keelfs.csi.sidecar.injection import Template
 from keelfs.csi.sidecar.tokens import Renewer
-from keelfs.dashboard import serving
 
 _BODY_BYTES_MAX: Final = 2 << 20
 _BODY_S: Final = 10.0
@@ -62,12 +62,12 @@ async def _body(request: Request) -> bytes:
 
 async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s: int) -> None:
     """Until SIGTERM. The port opens when the certificate is trusted. Raises ClientError."""
-    config = serving.configure(application(api, template), None, None)
+    config = web_server.configure(application(api, template), None, None)
     config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     certificate = Certificate(api, config.ssl)
     await _refresh(certificate)
     signal.signal(signal.SIGTERM, lambda *_: None)  # uvicorn raises the signal again when it has stopped
-    with serving.on_port(host, port) as listening:
+    with web_server.on_port(host, port) as listening:
         async with asyncio.TaskGroup() as group:
             chores = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
             _log.info("serving", port=port)

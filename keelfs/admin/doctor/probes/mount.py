@@ -14,9 +14,9 @@ from keelfs.admin.doctor.probes import credentials, machine
 from keelfs.admin.doctor.probes.limits import Probe, Probes
 from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import mounted_at
 from keelfs.config.mounted import MountRecord
 from keelfs.config.target import Mount, keelfs_mounts
-from keelfs.fuseclient.kernel.mount import mounted_at
 from keelfs.protos.report_pb2 import MountReport
 
 _REPORTED: Final = tuple(field.name for field in fields(facts.MountState) if field.name != "own_version")

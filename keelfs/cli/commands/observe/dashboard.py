@@ -51,7 +51,7 @@ def dashboard(
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Serve a web dashboard of a cluster, and print a link that logs you in. Ctrl-C ends it."""
-    from keelfs.dashboard import serving
+    from keelfs import web_server
     from keelfs.dashboard.app import Dashboard, Options
     from keelfs.dashboard.clients import Clients
 
@@ -61,13 +61,13 @@ def dashboard(
     clients = Clients(addresses, tls, insecure=site.insecure)
     if behind is not None:
         options = Options(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
-        serving.serve(Dashboard(clients, options).app, serving.behind_server(behind), None, None, lambda: None)
+        web_server.serve(Dashboard(clients, options).app, web_server.behind_server(behind), None, None, lambda: None)
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
     observer = _observer(driver_namespace) if kubernetes else None
     made = Dashboard(clients, Options(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
-    with serving.on_port(host, port) as listening:
+    with web_server.on_port(host, port) as listening:
         shown = socket.gethostname() if host in ("0.0.0.0", "::") else host
         origin = f"{'https' if cert else 'http'}://{Address(shown, listening.getsockname()[1])}"
 
@@ -75,7 +75,7 @@ def dashboard(
             _announce(origin, made.logins, tls, allow_actions)
             Ready(ready_fd).tell()
 
-        serving.serve(made.app, listening, cert, key, ready)
+        web_server.serve(made.app, listening, cert, key, ready)
 
 
 def _observer(namespace: str) -> Observer:

@@ -18,9 +18,8 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Final
 
-from keelfs.admin.mirror import mirror_store
-from keelfs.admin.mirror.mirror_copying import Worker
-from keelfs.admin.volume import store_owner
+from keelfs.admin.stores import mirror_store, store_owner
+from keelfs.admin.stores.mirror_copying import Worker
 from keelfs.admin.volume.formatting import require_no_mount
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError

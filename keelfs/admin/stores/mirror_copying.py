@@ -29,8 +29,8 @@ from typing import Final, NamedTuple, TypeVar
 
 import structlog
 
-from keelfs.admin.mirror import mirror_store
-from keelfs.admin.volume.garbage import needed
+from keelfs.admin.stores import mirror_store
+from keelfs.admin.stores.garbage import needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core.cluster import chosen

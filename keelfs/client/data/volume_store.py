@@ -162,7 +162,7 @@ def _places(settings: VolumeSettings) -> tuple[str, ...]:
 
 def _open(settings: VolumeSettings, urls: UrlSource | None) -> ObjectStore:
     if urls is not None and settings.data_access is DataAccess.PRESIGNED:
-        from keelfs.objects.presigned import PresignedStore  # here: it imports boto3, which is slow
+        from keelfs.client.data.presigned import PresignedStore  # here: it imports boto3, which is slow
 
         return PresignedStore(settings.store_url, urls)
     block_of = settings.objects("").block  # the volume's own prefix does not matter here

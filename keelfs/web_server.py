@@ -1,4 +1,4 @@
-"""Runs the dashboard under uvicorn: on a port of its own, or on a Unix socket behind a server's admin port."""
+"""Runs a web application under uvicorn: the dashboard, the webhook or a gateway."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def behind_server(path: Path) -> socket.socket:
 def http_config(
     app: ASGIApp, connection: type[asyncio.Protocol], cert: Path | None, key: Path | None, *, stop_s: int
 ) -> uvicorn.Config:
-    """Also for gateways. With a certificate, for HTTPS. `stop_s`: how long a stop waits for requests. Raises ClientError."""
+    """With a certificate, for HTTPS. `stop_s`: how long a stop waits for requests. Raises ClientError."""
     config = uvicorn.Config(
         app,
         http=connection,

@@ -1,0 +1,8 @@
+"""Limits of a session, which the decoder and the server share."""
+
+from typing import Final
+
+#: A client may choose exactly so many bytes of its secret. With more, it would choose its lease period.
+RANDOM_BYTES: Final = 32
+#: The most files that a session holds open.
+HELD_MAX: Final = 1 << 18
