@@ -10,10 +10,11 @@ from typing import Final
 from keelfs.cli.main import main
 from keelfs.client.session.session import Session
 from keelfs.fuseclient.kernel.loop import KernelDriver
-from keelfs.metaserver.activity import leader_activity, sampler
+from keelfs.metaserver.activity import sampler
 from keelfs.metaserver.activity.directories import Directories
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.session_streams import SessionStreams
+from keelfs.metaserver.serving import leader_activity
+from keelfs.metaserver.serving.session_streams import SessionStreams
 
 OFF: Final = signal.SIGRTMIN
 ON: Final = signal.SIGRTMIN + 1

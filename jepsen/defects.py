@@ -91,7 +91,7 @@ def locks_for_all() -> None:
 
 def reaps_too_early() -> None:
     """A new leader removes files without a name before clients have said what they hold open."""
-    from keelfs.metaserver.leader.orphans import Orphans
+    from keelfs.metaserver.background.orphans import Orphans
 
     original = Orphans.load
 
@@ -157,7 +157,7 @@ def drops_writes() -> None:
 
 def skips_changes() -> None:
     """One entry of fifty is not told to those who follow the changelog."""
-    from keelfs.metaserver.changelog.describe import Describer
+    from keelfs.metaserver.admin.change_descriptions import Describer
 
     original = Describer.changes
 

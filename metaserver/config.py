@@ -11,7 +11,7 @@ from keelfs.metaserver.errors import MetaserverError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from keelfs.metaserver.data.buckets import Buckets
+    from keelfs.metaserver.buckets import Buckets
     from keelfs.tls.contexts import TlsFiles
 
 EXIT_FAILURE: Final = 1

@@ -38,22 +38,21 @@ from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState
-from keelfs.metaserver.access.permits import REVIEW_S
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.access.trust import Trust
-from keelfs.metaserver.activity.activity_service import ActivityService
 from keelfs.metaserver.activity.history import UsageHistory
+from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
+from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.gate import Gate
+from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
-from keelfs.metaserver.changelog.feed import ChangelogService
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, EXIT_CORRUPT, EXIT_DATA, EXIT_FAILURE, ServerConfig, ServerError
 from keelfs.metaserver.leader.leader_state import ServerResources
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
-from keelfs.metaserver.mirror.mirror_service import MirrorService
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.port import dashboard_process, descriptors, health
 from keelfs.metaserver.port.health import Health
@@ -62,6 +61,7 @@ from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.replica.replication import NodeState, Replication, replication_for
 from keelfs.metaserver.replica.self_verification import SelfVerification
+from keelfs.metaserver.session.permits import REVIEW_S
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore

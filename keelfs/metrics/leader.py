@@ -16,7 +16,7 @@ from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.activity.totals import OTHER
 from keelfs.metaserver.admin.status import usage_of
-from keelfs.metaserver.leader.limit_survey import capacity_ratio
+from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.replica import backup_state
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Group, Metric

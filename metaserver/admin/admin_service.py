@@ -22,12 +22,12 @@ from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
+from keelfs.metaserver import buckets
 from keelfs.metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
 from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.refusals import answering, streaming
-from keelfs.metaserver.data import buckets
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica import log_format, slices_in_use
 from keelfs.metaserver.settings import check_stores, check_volume_name, encodings_in, fill, store_to_sign_for, without_keys
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from keelfs.core.model import Inode, Volume
-    from keelfs.metaserver.access.tenant import Scope
     from keelfs.metaserver.admin.cluster_admin import Local
     from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.tenant import Scope
     from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
     from keelfs.metaserver.leader.leadership import Leadership
 

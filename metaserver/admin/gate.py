@@ -1,4 +1,4 @@
-"""Authorizes every call of the admin port by the table in access/call_rules.py, and ends streams whose grant is gone.
+"""Authorizes every call of the admin port by the table in call_rules.py, and ends streams whose grant is gone.
 
 The gate uses this node's own state, so status works without a majority. Before it refuses a call, it lets the state catch up.
 The port itself closes connections whose certificate has expired.
@@ -22,10 +22,10 @@ import grpc
 import structlog
 
 from keelfs.core.access.grant import Role
-from keelfs.metaserver.access.call_rules import RULES, VISITS, authorize, authorize_visit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
-from keelfs.metaserver.access.tenant import Tenant
+from keelfs.metaserver.admin.call_rules import RULES, VISITS, authorize, authorize_visit
 from keelfs.metaserver.admin.refusals import AdminPortService, abort
+from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError

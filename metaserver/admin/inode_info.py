@@ -18,7 +18,7 @@ from keelfs.protos import admin_pb2
 if TYPE_CHECKING:
     from keelfs.core.model import Extent, Inode, Volume
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.tenant import Scope
+    from keelfs.metaserver.admin.tenant import Scope
     from keelfs.metaserver.leader.leader_state import LeaderState
 
 CHUNKS_SHOWN_MAX: Final = 4096

@@ -23,8 +23,8 @@ from keelfs.core.space import budgets, quotas
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.space.usage import cost_of
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.directory_paths import DirectoryPaths
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2
 
 PAGE: Final = 500

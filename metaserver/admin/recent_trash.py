@@ -17,7 +17,7 @@ from keelfs.core.model import FIRST_COOKIE, Volume
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2
 
 SHOWN_MAX: Final = 50

@@ -17,7 +17,7 @@ from keelfs.core import reads
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.session.read_barrier import NoQuorum
+from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protocol import wire
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from keelfs.core.reads import DirEntry
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.admin.gate import Call
-    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.writes import Writes
 
 PAGE: Final = 500
 _SPLIT_PAGE: Final = 50

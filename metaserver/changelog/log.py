@@ -24,7 +24,7 @@ from keelfs.core.entry import Result
 from keelfs.core.model import Inode
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import Damaged, Point
-from keelfs.metaserver.changelog.former import Formers
+from keelfs.metaserver.changelog.path_history import Formers
 from keelfs.metaserver.changelog.segments import Segments, Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.store.errors import StoreError

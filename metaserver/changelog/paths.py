@@ -1,4 +1,4 @@
-"""Finds the path of an inode at the time of a record: the current path with every later move of a directory undone (former.py).
+"""Finds the path of an inode at the time of a record: the current path with every later move of a directory undone.
 
 The state has names by directory, not by inode. So a directory's name is searched in its parent, page by page, and all names
 found on the way are cached, those of files as well, up to KEPT_MAX. For a file, the result is the name that last appeared in
@@ -20,7 +20,7 @@ from keelfs.core.tree import ancestors, directory
 
 if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.changelog.former import Formers
+    from keelfs.metaserver.changelog.path_history import Formers
 
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000

@@ -17,7 +17,7 @@ from keelfs.core import keys
 from keelfs.core.data import extents
 from keelfs.core.errors import FsError
 from keelfs.core.model import ZEROS
-from keelfs.metaserver.data.buckets import Block
+from keelfs.metaserver.buckets import Block
 from keelfs.protos.url_limits import READ_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from keelfs.core.entry import CompactChunk
     from keelfs.core.model import Extent
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.data.buckets import VolumeObjects
+    from keelfs.metaserver.buckets import VolumeObjects
     from keelfs.metaserver.limits.owners import Owner
-    from keelfs.metaserver.limits.turns import Share
+    from keelfs.metaserver.session.turns import Share
 
 _READS_AT_ONCE: Final = 8
 #: What one read of the store is charged to the identity's share.

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from keelfs.core.model import Volume
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.data.buckets import VolumeObjects
-    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.buckets import VolumeObjects
+    from keelfs.metaserver.replica.writes import Writes
     from keelfs.metaserver.session.delete_leases import Deletes
 
 INTERVAL_S: Final = 2.0

@@ -23,9 +23,9 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import contents
 from keelfs.core.model import CHUNK_BYTES, ZEROS
 from keelfs.core.ops import compact_chunk
-from keelfs.metaserver import settings
-from keelfs.metaserver.data import buckets, readable
-from keelfs.metaserver.data.buckets import Block
+from keelfs.metaserver import buckets, settings
+from keelfs.metaserver.buckets import Block
+from keelfs.metaserver.data import readable
 from keelfs.metaserver.data.copy_check import CopyCheck
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from keelfs.core.model import Extent, Volume
-    from keelfs.metaserver.data.buckets import VolumeObjects
+    from keelfs.metaserver.buckets import VolumeObjects
     from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.session.streams import Stream
 

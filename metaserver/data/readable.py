@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from keelfs.metaserver.access.guard import Guard
-    from keelfs.metaserver.limits.turns import Share
+    from keelfs.metaserver.session.turns import Share
 
 #: A step looks at one inode or one extent.
 STEPS_MAX: Final = 8192

@@ -21,25 +21,19 @@ from keelfs.core import keys, machine, quarantine, reads, volumes
 from keelfs.core.cluster import formats, mirror, succession
 from keelfs.core.entry import Reap
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.metaserver.access.permits import Permits
-from keelfs.metaserver.activity.leader_activity import LeaderActivity
 from keelfs.metaserver.activity.totals import Totals
+from keelfs.metaserver.background import recharger, space
+from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.background.limit_survey import LimitSurvey
+from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.data import cache_groups
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.leader import recharger, space
-from keelfs.metaserver.leader.clones import Clones
-from keelfs.metaserver.leader.distances import Restart
-from keelfs.metaserver.leader.limit_survey import LimitSurvey
-from keelfs.metaserver.leader.orphans import Orphans
-from keelfs.metaserver.leader.sweeper import Sweeper
-from keelfs.metaserver.leader.writes import Writes
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import LeaseTable
-from keelfs.metaserver.limits.budgets import Budgets
-from keelfs.metaserver.limits.stalls import Stalls
 from keelfs.metaserver.mirror import new_source
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
@@ -48,20 +42,26 @@ from keelfs.metaserver.mirror.mirror_store import Copying
 from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
-from keelfs.metaserver.mirror.takeover import Predecessor, Siblings
+from keelfs.metaserver.mirror.promotion import Predecessor, Siblings
+from keelfs.metaserver.replica.distances import Restart
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session import listing_pages
+from keelfs.metaserver.replica.read_barrier import Barrier, NoQuorum
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.serving import listing_pages
+from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.serving.leader_activity import LeaderActivity
+from keelfs.metaserver.serving.queries import Queries
+from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.attachments import Attachments
+from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.queries import Queries
+from keelfs.metaserver.session.permits import Permits
 from keelfs.metaserver.session.quota_reservations import Reservations
-from keelfs.metaserver.session.read_barrier import Barrier, NoQuorum
-from keelfs.metaserver.session.session_streams import SessionStreams
 from keelfs.metaserver.session.sessions import Sessions
+from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.session.streams import UNHEARD, Ending, Stream
 from keelfs.metaserver.settings import is_synchronous
 from keelfs.protos.latency import Durations

@@ -1,7 +1,7 @@
 """Tracks whether this node leads, and owns the current leadership.
 
 The replicator calls `switch` on the event loop whenever the role changes. Each change is carried out at once, so that changes
-in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (takeover.py), and then
+in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py), and then
 serves.
 
 Everything that must not outlive a leadership belongs to its LeaderState object. This alone protects against late callbacks. New
@@ -19,11 +19,11 @@ import structlog
 from keelfs.core.cluster import claims, mirror, succession
 from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
 from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
-from keelfs.metaserver.mirror import takeover
+from keelfs.metaserver.mirror import promotion
 from keelfs.metaserver.mirror.follower import Heard
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Handlers
-from keelfs.metaserver.session.session_streams import SessionStreams
+from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.streams import STARTING, STOPPING, Ending
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.api import ClusterControl
@@ -127,7 +127,7 @@ class Leadership:
         """Ask the mirrors whether one has taken over, then serve. After a takeover, this cluster is fenced."""
         while True:
             try:
-                await takeover.see_who_owns(self._resources)
+                await promotion.see_who_owns(self._resources)
             except ReplicationError as error:
                 _log.warning("another cluster has taken over, and that could not be saved", reason=str(error))
                 await asyncio.sleep(_AGAIN_S)

@@ -32,8 +32,8 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.conflicts import Conflicts
 from keelfs.metaserver.lease.growth import Growth
+from keelfs.metaserver.lease.headroom import Scope, adjust
 from keelfs.metaserver.lease.records import DIRECTORY
-from keelfs.metaserver.lease.room import Scope, adjust
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire

@@ -20,7 +20,7 @@ from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.space.usage import bytes_of, ledger
-from keelfs.metaserver.lease.room import adjust
+from keelfs.metaserver.lease.headroom import adjust
 from keelfs.metaserver.lease.table import EVERYTHING
 
 if TYPE_CHECKING:

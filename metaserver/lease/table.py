@@ -19,8 +19,8 @@ import structlog
 
 from keelfs.core import footprint
 from keelfs.core.tree import directory
+from keelfs.metaserver.lease.headroom import LeaseRoom, adjust
 from keelfs.metaserver.lease.region import Region
-from keelfs.metaserver.lease.room import LeaseRoom, adjust
 from keelfs.metaserver.session.streams import Ending
 from keelfs.protos import meta_pb2
 from keelfs.raft.answers import settle
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from keelfs.core.model import Inode, Session
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.lease.room import Scope
+    from keelfs.metaserver.lease.headroom import Scope
     from keelfs.metaserver.session.sessions import Sessions
 
 REPORT: Final[int] = meta_pb2.Recall.REPORT

@@ -1,4 +1,4 @@
-"""Estimates the work of applying an operation, so that an entry takes only as many as one step may (leader/writes.py).
+"""Estimates the work of applying an operation, so that an entry takes only as many as one step may (replica/writes.py).
 
 weights.py knows only a request. But a small request is much work if its file has many extents or locks, and a client can send a
 thousand of them at once. So this module looks at the state. It is an upper estimate, and is charged to nobody. The unit is the

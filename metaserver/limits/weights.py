@@ -1,6 +1,6 @@
 """Estimates what a change costs the leader, in units of a create.
 
-The real cost is known only when the change is applied (conduct.py). Until then it weighs 1, plus its size, plus its row here.
+The real cost is known only when the change is applied (throttle.py). Until then it weighs 1, plus its size, plus its row here.
 """
 
 from __future__ import annotations

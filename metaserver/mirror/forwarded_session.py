@@ -33,7 +33,7 @@ from keelfs.raft.errors import ReplicationError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from keelfs.metaserver.session.read_barrier import Reached
+    from keelfs.metaserver.replica.read_barrier import Reached
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metaserver.session.streams import Stream
     from keelfs.protocol.client_stream import ClientStream, Disconnected

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Item, Result
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.permits import Permit
     from keelfs.metaserver.mirror.other_cluster import OtherCluster
+    from keelfs.metaserver.session.permits import Permit
     from keelfs.metaserver.session.sessions import Sessions
     from keelfs.protocol.client_stream import ClientStream
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Item, Result
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.writes import Writes
 
 _log = structlog.get_logger(__name__)
 

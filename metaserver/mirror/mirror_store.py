@@ -30,11 +30,11 @@ from keelfs.core.errors import FsError
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import child_process
-from keelfs.metaserver.admin.directory_paths import DirectoryPaths
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import changelog_pb2
 from keelfs.raft.api import Replicator
 

@@ -16,8 +16,8 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Session
 from keelfs.core.volumes import CLUSTER
-from keelfs.metaserver.leader.writes import Done, Writes
 from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.raft.api import Replicator
 
 #: Local sessions have numbers that no logged session will ever have.

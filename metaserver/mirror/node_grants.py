@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from keelfs.core.cluster.claims import Claim
     from keelfs.metaserver.access.policy import Policy
     from keelfs.metaserver.leader.leader_state import ServerResources
-    from keelfs.metaserver.leader.writes import Writes
+    from keelfs.metaserver.replica.writes import Writes
 
 
 async def add_own(resources: ServerResources, writes: Writes) -> None:

@@ -5,7 +5,7 @@
 
 Rules
  - Reading pauses while the session streams are busy (`room`), and writing while the client does not read. All buffers are
-   bounded, and counted: by the port before the attach, and by the stream's lane afterwards (limits/turns.py).
+   bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
  - The transport gets answers in small pieces. TLS never shrinks its buffers, and they could not be freed or counted.
  - A connection stays with the SessionStreams that accepted it, even if this node loses the leadership.
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from keelfs.metaserver.port.listener import Opening
-    from keelfs.metaserver.session.session_streams import SessionStreams
+    from keelfs.metaserver.serving.session_streams import SessionStreams
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metaserver.session.streams import Stream
 

@@ -24,13 +24,13 @@ from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from keelfs.metaserver.activity.activity_service import ActivityService
+    from keelfs.metaserver.admin.activity_service import ActivityService
     from keelfs.metaserver.admin.admin_service import AdminService
+    from keelfs.metaserver.admin.changelog_service import ChangelogService
     from keelfs.metaserver.admin.gate import Gate
-    from keelfs.metaserver.changelog.feed import ChangelogService
+    from keelfs.metaserver.admin.mirror_service import MirrorService
     from keelfs.metaserver.config import ServerConfig
-    from keelfs.metaserver.mirror.mirror_service import MirrorService
-    from keelfs.metaserver.session.session_streams import SessionStreams
+    from keelfs.metaserver.serving.session_streams import SessionStreams
     from keelfs.metaserver.session.streams import Ending
     from keelfs.tls.contexts import Contexts, TlsFiles
     from keelfs.tls.verified import Verified

@@ -6,7 +6,7 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
 - It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
   got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
 - A change of contents is answered at once. Its author waits with a request of its own (AwaitHeard).
-- A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/conduct.py).
+- A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py).
 - A lease outlasts its stream, because the client may not have noticed the end.
 """
 

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from keelfs.metaserver.access.guard import Guard
-    from keelfs.metaserver.limits.budgets import Budget
-    from keelfs.metaserver.limits.turns import Lane
     from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
+    from keelfs.metaserver.session.budgets import Budget
+    from keelfs.metaserver.session.turns import Lane
 
 FRAME_BYTES_AIM: Final = 1 << 20
 FRAME_RESPONSES_MAX: Final = 2048

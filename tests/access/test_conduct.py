@@ -14,13 +14,14 @@ from keelfs.admin.node.cluster_view import stall_warnings
 from keelfs.cli.commands import status
 from keelfs.core import entry as ops
 from keelfs.core import machine
-from keelfs.metaserver.limits import budgets, conduct, stalls, watchdog
-from keelfs.metaserver.limits.conduct import Conduct
+from keelfs.metaserver.limits import throttle as conduct
+from keelfs.metaserver.limits import watchdog
+from keelfs.metaserver.limits.throttle import Conduct
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.replica.applier import Applier, Proposal
-from keelfs.metaserver.session import acknowledgements
-from keelfs.metaserver.session.queries import Queries
+from keelfs.metaserver.serving.queries import Queries
+from keelfs.metaserver.session import acknowledgements, budgets, stalls
 from keelfs.metaserver.session.streams import CACHES_AGAIN, UNCACHED
 from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire

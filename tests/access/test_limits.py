@@ -17,12 +17,12 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from keelfs.core import invariants
 from keelfs.core.lock.locks import F_WRLCK
-from keelfs.metaserver.limits import budgets, turns
-from keelfs.metaserver.limits.turns import SHARED, Lane, Share
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.session import attachments, lease_period, lock_counts, open_files, sessions
-from keelfs.metaserver.session.requests import RESULTS_MAX
+from keelfs.metaserver.serving import attachments
+from keelfs.metaserver.serving.requests import RESULTS_MAX
+from keelfs.metaserver.session import budgets, lease_period, lock_counts, open_files, sessions, turns
 from keelfs.metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
+from keelfs.metaserver.session.turns import SHARED, Lane, Share
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb

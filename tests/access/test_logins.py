@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from keelfs.core.access.grant import Role
-from keelfs.metaserver.access import call_rules, tokens
+from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.admin import gate, quota_admin, recent_trash
+from keelfs.metaserver.admin import call_rules, gate, quota_admin, recent_trash
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from tests.access.admin_calls import METHODS, is_denied, line, outcome_of
@@ -78,7 +78,7 @@ async def test_a_login_needs_a_dashboard_and_a_visitor_needs_a_login(site):
 @pytest.mark.parametrize("end", ["visitor", "ops", "time"])
 async def test_a_stream_ends_with_either_grant_and_with_the_login(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
-    monkeypatch.setattr("keelfs.metaserver.changelog.feed.HEARTBEAT_S", 0.01)
+    monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
     await site.grant("visitor", Role.ADMIN)
     async with visiting(site, "visitor") as call:
         stream = call.start("Changelog.Watch", now=True)

@@ -10,7 +10,7 @@ import pytest
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import succession
-from keelfs.metaserver.mirror import takeover
+from keelfs.metaserver.mirror import promotion
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import make_node
 from keelfs.tls.contexts import TlsFiles
@@ -65,7 +65,7 @@ async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
         assert "read-only" in refused.text
         await at_mirror.ok("Mirror.Promote", force=True)
         resources = source.server.resources
-        await takeover.see_who_owns(resources)  # as after a restart
+        await promotion.see_who_owns(resources)  # as after a restart
         assert succession.fence(source.server.store) is None
         await source.grant("node:m1", Role.MIRROR)
-        await until(lambda: takeover.successor(resources))
+        await until(lambda: promotion.successor(resources))

@@ -8,8 +8,7 @@ import grpc
 import pytest
 
 from keelfs.core.access.grant import Mode, Role
-from keelfs.metaserver.access import call_rules
-from keelfs.metaserver.admin import gate
+from keelfs.metaserver.admin import call_rules, gate
 from keelfs.protos import meta_pb2
 from keelfs.protos.admin_pb2 import Quota
 from tests.access.admin_calls import METHODS, SERVICES, Failure, is_denied, line, outcome_of

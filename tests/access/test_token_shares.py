@@ -14,13 +14,12 @@ from pathlib import Path
 import pytest
 from hpack import Encoder
 
-from keelfs.metaserver.limits import budgets, turns
 from keelfs.metaserver.limits.owners import Owner, excess
-from keelfs.metaserver.limits.turns import ALONE, SHARED, Lane, Share
 from keelfs.metaserver.port import admin_port
 from keelfs.metaserver.port.request_heads import PREFACE, SETTINGS
-from keelfs.metaserver.session import open_files
+from keelfs.metaserver.session import budgets, open_files, turns
 from keelfs.metaserver.session.streams import OVERFULL, Stream
+from keelfs.metaserver.session.turns import ALONE, SHARED, Lane, Share
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb

@@ -22,10 +22,10 @@ from keelfs.client.session import terms
 from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.core.access.grant import Mode, Role
-from keelfs.metaserver.access import permits, tokens
+from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.guard import RULES
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.session import lease_period
+from keelfs.metaserver.session import lease_period, permits
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import LEASE_MAX_S

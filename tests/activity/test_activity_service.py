@@ -12,11 +12,13 @@ from bench.sessions.reports import latency
 from keelfs.admin.node import certificate_use
 from keelfs.core.access.grant import Role
 from keelfs.core.model import Session
-from keelfs.metaserver.activity import hints, history, leader_activity
-from keelfs.metaserver.activity.leader_activity import Load
+from keelfs.metaserver.activity import history
 from keelfs.metaserver.activity.mount_reports import Moment, Sums
+from keelfs.metaserver.admin import hints
 from keelfs.metaserver.admin.status import version
 from keelfs.metaserver.lease import table
+from keelfs.metaserver.serving import leader_activity
+from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2

@@ -23,7 +23,7 @@ from keelfs.admin.node.embedded import free_ports
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.top import readings, screen
 from keelfs.dashboard import pages
-from keelfs.metaserver.activity import activity_service, hints
+from keelfs.metaserver.admin import activity_service, hints
 from keelfs.protos import activity_pb2 as pb
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, Process

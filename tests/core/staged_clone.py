@@ -1,4 +1,4 @@
-"""A clone as the leader makes it (metaserver/leader/clones.py), step by step: the state as of one index, pieces, and the
+"""A clone as the leader makes it (metaserver/background/clones.py), step by step: the state as of one index, pieces, and the
 last op."""
 
 from __future__ import annotations

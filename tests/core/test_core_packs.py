@@ -18,7 +18,7 @@ from keelfs.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
 from keelfs.core.repair.plan import plan
 from keelfs.core.repair.steps import steps
 from keelfs.core.tree import clone_walk
-from keelfs.metaserver.leader.clones import _next_step
+from keelfs.metaserver.background.clones import _next_step
 from keelfs.raft.log.record import PAYLOAD_MAX
 
 PACK_BYTES = 1000

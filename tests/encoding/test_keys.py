@@ -25,7 +25,7 @@ from keelfs.client.session.id_ranges import SLICES, IdRanges
 from keelfs.config.settings import Settings
 from keelfs.core.data import encoding
 from keelfs.core.entry import Item, LeaseIds, SetVolume
-from keelfs.metaserver.leader.writes import Writes
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects.block import BlockCorrupt, BlockId

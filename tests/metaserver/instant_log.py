@@ -6,9 +6,9 @@ import asyncio
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
-from keelfs.metaserver.leader.writes import Writes
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.store.memory_store import MemoryStore
 
 

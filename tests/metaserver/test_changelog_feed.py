@@ -163,5 +163,5 @@ async def test_a_node_that_is_behind_catches_up_before_it_denies_a_volume(tmp_pa
         async def catch_up(service):
             await harness.make_volume()
 
-        monkeypatch.setattr("keelfs.metaserver.changelog.feed.ChangelogService._current", catch_up)
+        monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.ChangelogService._current", catch_up)
         assert await changes(stub, 0, volume="vol") == []

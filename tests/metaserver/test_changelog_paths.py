@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
+from keelfs.metaserver.admin.change_descriptions import Describer, Wanted
 from keelfs.metaserver.changelog.block import START, Point
-from keelfs.metaserver.changelog.describe import Describer, Wanted
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.paths import Paths
 from keelfs.metaserver.replica.applier import Applier

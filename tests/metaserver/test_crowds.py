@@ -20,16 +20,16 @@ from keelfs.client.session.redial import Doubt, Pulse
 from keelfs.client.volume_url import Address
 from keelfs.core import reads
 from keelfs.metaserver.config import ServerConfig
-from keelfs.metaserver.limits import session_limits
-from keelfs.metaserver.limits.turns import SHARED, Lane, Share
 from keelfs.metaserver.port import client_port, descriptors, listener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.session import listing_pages, session_streams, sessions
+from keelfs.metaserver.serving import listing_pages, session_streams
+from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.streams import STARTING, Stream
+from keelfs.metaserver.session.turns import SHARED, Lane, Share
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries

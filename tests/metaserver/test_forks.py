@@ -27,7 +27,7 @@ from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.entry import LEASE_SLICES
-from keelfs.metaserver.leader import distances
+from keelfs.metaserver.replica import distances
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings

@@ -16,11 +16,11 @@ import grpc
 import grpc.aio
 import pytest
 
-from keelfs.metaserver.limits.turns import SHARED, Lane, Share
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.session.session_streams import SessionStreams
+from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.streams import DETACHED, STARTING, Ending, Stream
+from keelfs.metaserver.session.turns import SHARED, Lane, Share
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, Deframer, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node

@@ -14,11 +14,12 @@ from keelfs.core.access.grant import Grant, Role
 from keelfs.core.space import quotas
 from keelfs.core.tree import ancestors, tree_removal
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.leader import recharger, writes
-from keelfs.metaserver.lease.room import LeaseRoom
+from keelfs.metaserver.background import recharger
+from keelfs.metaserver.lease.headroom import LeaseRoom
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.limits.walks import Walks, seconds_of
 from keelfs.metaserver.mirror import follower
+from keelfs.metaserver.replica import writes
 from tests.waiting import until
 
 ROOT = ops.ROOT

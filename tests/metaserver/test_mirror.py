@@ -22,7 +22,7 @@ from keelfs.core.cluster import forks, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import KeyChange
 from keelfs.core.repair.planned_changes import digest
-from keelfs.metaserver.mirror import follower, takeover
+from keelfs.metaserver.mirror import follower, promotion
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.session import lease_period
@@ -281,7 +281,7 @@ async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serv
 
 
 async def test_mirrors_that_do_not_answer_delay_the_source_only_briefly(tmp_path, monkeypatch):
-    monkeypatch.setattr(takeover, "ASK_S", 0.2)
+    monkeypatch.setattr(promotion, "ASK_S", 0.2)
     home = tmp_path / "home"
     with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections and never answers
         async with serving(home) as source, mirror_stub(source) as stub:

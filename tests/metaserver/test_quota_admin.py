@@ -10,7 +10,7 @@ import pytest
 from stream_peer import ino_of, serving
 from test_server_admin import refused
 
-from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, meta_pb2
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -69,7 +69,7 @@ async def test_refusals_say_what_is_wrong(tmp_path):
 
 async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.admin.quota_admin.PAGE", 3)
-    monkeypatch.setattr("keelfs.metaserver.admin.directory_paths.PAGE", 2)
+    monkeypatch.setattr("keelfs.metaserver.replica.directory_paths.PAGE", 2)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         folders = [await mkdir(peer, b"d%d" % at) for at in range(8)]
@@ -267,7 +267,7 @@ async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
 
 
 async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, monkeypatch):
-    monkeypatch.setattr("keelfs.metaserver.admin.directory_paths._LIMITED_DEPTH_MAX", 3)
+    monkeypatch.setattr("keelfs.metaserver.replica.directory_paths._LIMITED_DEPTH_MAX", 3)
     async with serving(tmp_path) as harness:
         peer, store, name = await harness.peer(), harness.server.store, b"n" * 255
         chain = [peer.root]

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from fake_cluster import cluster
 
-from keelfs.metaserver.activity import leader_activity
-from keelfs.metaserver.session import attachments, lease_period, sessions
+from keelfs.metaserver.serving import attachments, leader_activity
+from keelfs.metaserver.session import lease_period, sessions
 from keelfs.protos import meta_pb2 as pb
 from tests.activity.working import report
 from tests.waiting import until

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from keelfs.metaserver.session.read_barrier import ROUNDS_MAX, Barrier, NoQuorum
+from keelfs.metaserver.replica.read_barrier import ROUNDS_MAX, Barrier, NoQuorum
 from keelfs.raft.errors import NotLeader
 
 

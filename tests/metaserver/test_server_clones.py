@@ -13,8 +13,8 @@ from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, reads
 from keelfs.core.entry import ROOT, Cred, Item
 from keelfs.core.model import Limits
-from keelfs.metaserver.leader import clones as module
-from keelfs.metaserver.leader.clones import Clones
+from keelfs.metaserver.background import clones as module
+from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.raft.errors import OutcomeUnknown
 

@@ -12,7 +12,7 @@ from instant_log import Bench, settle
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.errors import FsError
-from keelfs.metaserver.leader.orphans import CHUNKS_PER_REAP, Orphans
+from keelfs.metaserver.background.orphans import CHUNKS_PER_REAP, Orphans
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.errors import OutcomeUnknown
 from tests.waiting import until

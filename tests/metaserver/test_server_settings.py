@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from keelfs.metaserver.leader.space import LOG_LOW_LOOKS, SpaceWatch
+from keelfs.metaserver.background.space import LOG_LOW_LOOKS, SpaceWatch
 from keelfs.metaserver.settings import SettingsError, check_volume_name, fill
 
 

@@ -10,9 +10,9 @@ from instant_log import Bench, settle
 from keelfs.core import entry as ops
 from keelfs.core import invariants, reads
 from keelfs.core.errors import FsError
-from keelfs.metaserver.leader import sweeper
-from keelfs.metaserver.leader.orphans import Orphans
-from keelfs.metaserver.leader.sweeper import Sweeper
+from keelfs.metaserver.background import sweeper
+from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.errors import OutcomeUnknown

@@ -13,8 +13,8 @@ from keelfs.core import machine
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Ino, Inode
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.serving.queries import QUERIES
 from keelfs.metaserver.session import cache_interest
-from keelfs.metaserver.session.queries import QUERIES
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, raft_pb2
 from keelfs.protos.attr_layout import ATTR, NO_XATTRS

@@ -12,8 +12,8 @@ from instant_log import settle
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.entry import Item, Result
-from keelfs.metaserver.leader.writes import Writes
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 
 OP = ops.CloseSession(1, False)

@@ -14,7 +14,8 @@ from stream_peer import Peer, ino_of, serving
 
 from keelfs.client.operations import FATTR_SIZE
 from keelfs.metaserver.leader.leader_state import LeaderState
-from keelfs.metaserver.session import lease_period, session_streams
+from keelfs.metaserver.serving import session_streams
+from keelfs.metaserver.session import lease_period
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S

@@ -26,9 +26,9 @@ from keelfs.core.data import extents
 from keelfs.core.entry import Repair
 from keelfs.core.model import KeyChange
 from keelfs.core.repair.planned_changes import digest
-from keelfs.metaserver.leader.writes import Writes
 from keelfs.metaserver.replica import log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import raft_pb2

@@ -1,4 +1,4 @@
-"""A server's access to object stores, for presigned URLs and ownership records. Implements metaserver/data/buckets.py.
+"""A server's access to object stores, for presigned URLs and ownership records. Implements metaserver/buckets.py.
 
 URLs are signed on the event loop, with a copy of the keys. Everything that can block runs in threads. Each store has its own,
 so a store that hangs delays no other.
@@ -37,7 +37,7 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from keelfs.metaserver.data.buckets import Block
+    from keelfs.metaserver.buckets import Block
     from keelfs.objects.object_store import ObjectStore
     from keelfs.objects.s3 import S3Store
     from keelfs.objects.signing import Signer

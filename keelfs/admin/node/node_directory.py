@@ -28,8 +28,7 @@ from keelfs.core import machine
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, SkipNumbers
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.leader import distances
-from keelfs.metaserver.replica import log_format, waivers
+from keelfs.metaserver.replica import distances, log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreMissing
 from keelfs.metaserver.store.layered import LayeredStore

@@ -25,7 +25,7 @@ from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.forks import APART
-from keelfs.metaserver.leader import distances
+from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError, store_errors

@@ -27,7 +27,7 @@ app = ReachingCommands(help="Set and show limits of directories and users.", no_
 #: The number for the default limits of users and groups.
 NEW: Final = 2**32 - 1
 KINDS: Final = ("directory", "user", "group")
-#: The free room that a new exclusive lease needs (metaserver/lease/room.py, which is slow to import).
+#: The free room that a new exclusive lease needs (metaserver/lease/headroom.py, which is slow to import).
 LEASE_BYTES: Final = 128 << 20
 LEASE_INODES: Final = 24_576
 

@@ -1,4 +1,4 @@
-"""Answers reads from the local state, as metaserver/session/queries.py does at the servers.
+"""Answers reads from the local state, as metaserver/serving/queries.py does at the servers.
 
 The core raises CorruptState when it misses a record. Here that means that the service has the record and must answer.
 """

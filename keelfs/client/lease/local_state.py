@@ -83,7 +83,7 @@ def _alone(directory: int) -> list[int]:
 
 
 class _Unlimited(UsageAccounting):
-    """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/room.py)."""
+    """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/headroom.py)."""
 
     def __init__(self, settings: Settings, above: Callable[[int], list[int]]) -> None:
         self._settings = settings

@@ -1,7 +1,7 @@
 """Forks of the state: after a restore, a recovery or a promotion, no number is used that the other branch may have used.
 
 Caches, objects and the kernels of mounts remember numbers that the state has forgotten. The counters therefore skip ahead. The
-caller draws the distance (leader/distances.py), so that two forks of one state differ.
+caller draws the distance (metaserver/replica/distances.py), so that two forks of one state differ.
 docs/internals/objects.md has all the rules.
 """
 

@@ -2,7 +2,7 @@
 
 The copy is a separate tree (or file) that clients cannot see: its top has no parent, and only the key CLONE refers to it. Its
 contents were read from the state at an earlier index, and the source may have changed since. A slice freed meanwhile is taken
-back from the delete queue, which the leader holds until the copy has its name (metaserver/leader/clones.py). An inline slice
+back from the delete queue, which the leader holds until the copy has its name (background/clones.py). An inline slice
 freed meanwhile is restored from the operation; ENODATA if its bytes are not there either.
 
 The copy is charged to its owners and the volume as it grows, and to the directories above it when it gets its name

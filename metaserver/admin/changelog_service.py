@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 from keelfs.core import machine, reads
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.change_descriptions import Describer, Wanted
 from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
 from keelfs.metaserver.changelog.block import Damaged
-from keelfs.metaserver.changelog.describe import Describer, Wanted
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
 from keelfs.metaserver.changelog.paths import Paths
 from keelfs.metaserver.changelog.segments import Trimmed
@@ -28,8 +28,8 @@ from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from keelfs.metaserver.access.tenant import Tenant
     from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.tenant import Tenant
     from keelfs.metaserver.changelog.log import Piece
     from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.leader.leadership import Leadership

@@ -16,10 +16,10 @@ from keelfs.core.cluster import chosen, claims, mirror, succession
 from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.leader import distances
-from keelfs.metaserver.mirror import new_source, node_grants, takeover
+from keelfs.metaserver.mirror import new_source, node_grants, promotion
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.replica import distances
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.streams import Ending
 from keelfs.metaserver.settings import check_store
@@ -135,7 +135,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         fence = succession.fence(self._txn)
         if fence is None:
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror, and accepts writes already")
-        owner = await takeover.successor(self._resources)
+        owner = await promotion.successor(self._resources)
         if owner is not None:
             text = f"cluster {owner.cluster} at {owner.source} is running and owns the data; promote its mirror"
             raise AdminError(errno.EEXIST, "replaced", text)
@@ -302,7 +302,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         turn, at = succession.taken_over(self._txn), mirror.find(self._txn)
         if turn is None or turn.cluster != request.cluster:
             return changelog_pb2.StandingReply()
-        reply = takeover.standing(self._resources, turn)
+        reply = promotion.standing(self._resources, turn)
         if at is not None:  # this one follows the cluster that has taken over
             reply.cluster, reply.source = at.cluster, at.source
         return reply
@@ -319,7 +319,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")
         # Afterwards this cluster would refuse the changes that holders have not sent yet.
         async with leader_state.without_leases(*[volume.id for volume in reads.volumes(self._txn)]):
-            return changelog_pb2.ReplaceReply(index=(await takeover.fence(self._resources, request.owner)).first)
+            return changelog_pb2.ReplaceReply(index=(await promotion.fence(self._resources, request.owner)).first)
 
 
 def _described(known: Known, newest: int, newest_ns: int) -> changelog_pb2.KnownMirror:

@@ -15,15 +15,15 @@ from keelfs.core.access.grant import Role
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.space.usage import ledger
-from keelfs.metaserver.activity import directories, hints, history
-from keelfs.metaserver.activity.leader_activity import ALL
+from keelfs.metaserver.activity import directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
-from keelfs.metaserver.admin import status
-from keelfs.metaserver.admin.directory_paths import DirectoryPaths
+from keelfs.metaserver.admin import hints, status
 from keelfs.metaserver.admin.refusals import AdminPortService, answering
+from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.leader.limit_survey import capacity_ratio
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
+from keelfs.metaserver.serving.leader_activity import ALL
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos import activity_pb2_grpc
 from keelfs.protos.latency import Durations, quantile_s
@@ -31,8 +31,8 @@ from keelfs.protos.latency import Durations, quantile_s
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from keelfs.metaserver.activity.hints import Seen
     from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.hints import Seen
     from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
     from keelfs.metaserver.leader.leadership import Leadership
 

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from keelfs.core.errors import FsError
-from keelfs.metaserver.limits.conduct import CHANGES_FIRST, DELAY_MAX_S, Conduct
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, leaves_reserve, owner_of, reserves
-from keelfs.metaserver.limits.turns import ALONE, SHARED, UNLIMITED, Share
+from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Conduct
 from keelfs.metaserver.session import open_files
 from keelfs.metaserver.session.streams import CACHES_AGAIN, OVERWATCHED, UNCACHED
+from keelfs.metaserver.session.turns import ALONE, SHARED, UNLIMITED, Share
 from keelfs.protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from keelfs.protos.activity_pb2 import Hint
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from keelfs.metaserver.activity.leader_activity import Load
     from keelfs.metaserver.activity.mount_reports import Moment, Sums
-    from keelfs.metaserver.leader.limit_survey import Fullest
+    from keelfs.metaserver.background.limit_survey import Fullest
+    from keelfs.metaserver.serving.leader_activity import Load
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.protos.activity_pb2 import Directory
 

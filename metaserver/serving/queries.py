@@ -24,7 +24,7 @@ from keelfs.core.space import quotas
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.lease.table import EVERYTHING
-from keelfs.metaserver.session.listing_pages import PageKey
+from keelfs.metaserver.serving.listing_pages import PageKey
 from keelfs.metaserver.session.open_files import too_many_open
 from keelfs.metaserver.settings import is_presigned
 from keelfs.protocol import wire
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
     from keelfs.core.codec import KeptAccount
     from keelfs.core.model import Inode
     from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.background.clones import Clones
+    from keelfs.metaserver.background.orphans import Orphans
+    from keelfs.metaserver.background.sweeper import Sweeper
     from keelfs.metaserver.data.cache_groups import CacheGroups
     from keelfs.metaserver.data.store_watch import StoreWatch
-    from keelfs.metaserver.leader.clones import Clones
-    from keelfs.metaserver.leader.orphans import Orphans
-    from keelfs.metaserver.leader.sweeper import Sweeper
     from keelfs.metaserver.lease.lessor import Lessor
+    from keelfs.metaserver.serving.listing_pages import ListingPages
     from keelfs.metaserver.session.cache_interest import CacheInterest
     from keelfs.metaserver.session.delete_leases import Deletes
-    from keelfs.metaserver.session.listing_pages import ListingPages
     from keelfs.metaserver.session.open_files import OpenFiles
     from keelfs.metaserver.session.quota_reservations import Reservations
     from keelfs.metaserver.session.sessions import LiveSession

@@ -21,7 +21,7 @@ from keelfs.core.cluster import succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Ino
 from keelfs.core.tree import trash, tree_removal
-from keelfs.metaserver.leader.evictions import Evictions
+from keelfs.metaserver.background.evictions import Evictions
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Item, Result
     from keelfs.core.model import Inode
-    from keelfs.metaserver.leader.writes import Writes
     from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.replica.writes import Writes
     from keelfs.metaserver.session.open_files import OpenFiles
     from keelfs.metaserver.store.layered import LayeredStore
 

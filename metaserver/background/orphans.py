@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from keelfs.core.entry import Item, Result
-    from keelfs.metaserver.leader.writes import Writes
     from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.replica.writes import Writes
 
 _log = structlog.get_logger(__name__)
 

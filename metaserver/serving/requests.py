@@ -5,7 +5,7 @@
 There is no task per frame or request.
 Changes are answered by a callback when their entry is applied. Reads are answered while the frame is processed; in a cluster,
 all reads of a frame share one callback, which runs once the state is known to be current. Work beyond an identity's
-turn waits in the stream's lane (limits/turns.py).
+turn waits in the stream's lane (session/turns.py).
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from keelfs.metaserver.limits.walks import seconds_of
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
+from keelfs.metaserver.serving.queries import QUERIES
 from keelfs.metaserver.session.cache_interest import changes_data
 from keelfs.metaserver.session.lock_counts import too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open
-from keelfs.metaserver.session.queries import QUERIES
 from keelfs.metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
 from keelfs.protocol import wire
 
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
 
     from keelfs.metaserver.access.policy import Policy
     from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.leader.writes import Done, Writes
+    from keelfs.metaserver.replica.read_barrier import Barrier
+    from keelfs.metaserver.replica.writes import Done, Writes
+    from keelfs.metaserver.serving.queries import Queries
     from keelfs.metaserver.session.acknowledgements import Acknowledgements
     from keelfs.metaserver.session.lock_counts import LockCounts
-    from keelfs.metaserver.session.queries import Queries
-    from keelfs.metaserver.session.read_barrier import Barrier
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.protos import meta_pb2
     from keelfs.raft.errors import ReplicationError

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from keelfs.metaserver.session.read_barrier import Barrier
+    from keelfs.metaserver.replica.read_barrier import Barrier
     from keelfs.metaserver.session.streams import Ending, Stream
     from keelfs.raft.errors import ReplicationError
 

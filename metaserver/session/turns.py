@@ -7,7 +7,7 @@ takes microseconds, so an identity loses time only to others that have work. Wit
     a lane waits because                        a round is scheduled by
     its share has used its turn                 the round before
     its share has too many changes in the log   the result of one of them
-    its client has too many costly ones there   the same (conduct.py)
+    its client has too many costly ones there   the same (limits/throttle.py)
     its stream has too many answers pending     the stream, when it has sent some (`on_relief`)
 
 A new frame runs between `begin` and `finish`, or else goes to `put_off`. Work that reaches the end of the turn gives its rest
@@ -27,8 +27,8 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain
 from typing import Final, NamedTuple, TypeVar
 
-from keelfs.metaserver.limits.conduct import Conduct
 from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
+from keelfs.metaserver.limits.throttle import Conduct
 from keelfs.metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, Stream
 
 _T = TypeVar("_T")

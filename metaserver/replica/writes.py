@@ -37,11 +37,11 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.tree import clone_walk
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.leader.distances import Restart
 from keelfs.metaserver.limits.entry_work import WORK_MAX, EntryWork
 from keelfs.metaserver.limits.walks import WALKS_S, Walks
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.replica.distances import Restart
 from keelfs.raft.answers import settle
 from keelfs.raft.api import Replicator
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped

@@ -26,17 +26,17 @@ from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.metaserver.access import open_claims
-from keelfs.metaserver.access.permits import REVIEW_S, Permit
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
-from keelfs.metaserver.limits import stalls
 from keelfs.metaserver.limits.owners import owner_of
-from keelfs.metaserver.limits.turns import Lane
-from keelfs.metaserver.session.read_barrier import NoQuorum
-from keelfs.metaserver.session.renewals import Renewals
-from keelfs.metaserver.session.requests import WAITING_BYTES, Requests
+from keelfs.metaserver.replica.read_barrier import NoQuorum
+from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.serving.renewals import Renewals
+from keelfs.metaserver.serving.requests import WAITING_BYTES, Requests
+from keelfs.metaserver.session import stalls
+from keelfs.metaserver.session.permits import REVIEW_S, Permit
 from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
+from keelfs.metaserver.session.turns import Lane
 from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
@@ -50,14 +50,14 @@ if TYPE_CHECKING:
 
     from keelfs.core.model import Volume
     from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.activity.leader_activity import LeaderActivity
     from keelfs.metaserver.leader.leader_state import ServerResources
-    from keelfs.metaserver.leader.writes import Writes
     from keelfs.metaserver.replica.observers import Handlers
+    from keelfs.metaserver.replica.writes import Writes
+    from keelfs.metaserver.serving.attachments import Attachments
+    from keelfs.metaserver.serving.leader_activity import LeaderActivity
+    from keelfs.metaserver.serving.queries import Queries
     from keelfs.metaserver.session.acknowledgements import Acknowledgements
-    from keelfs.metaserver.session.attachments import Attachments
     from keelfs.metaserver.session.lock_counts import LockCounts
-    from keelfs.metaserver.session.queries import Queries
     from keelfs.metaserver.session.sessions import LiveSession
 
 

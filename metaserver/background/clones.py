@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from keelfs.core.entry import ClonePiece, Item
     from keelfs.core.tree.clone_admission import Admitted
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.leader.writes import Done, Writes
+    from keelfs.metaserver.replica.writes import Done, Writes
     from keelfs.metaserver.session.delete_leases import Deletes
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metaserver.store.view import View

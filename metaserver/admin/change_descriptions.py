@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.tenant import Scope
-    from keelfs.metaserver.changelog.former import Formers
+    from keelfs.metaserver.admin.tenant import Scope
+    from keelfs.metaserver.changelog.path_history import Formers
     from keelfs.metaserver.changelog.paths import Paths, Trail
 
 #: Shown elsewhere in a Change, or internal.

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Role, components
 from keelfs.core.errors import FsError
-from keelfs.metaserver.access import open_claims
-from keelfs.metaserver.access.permits import CHANGED, Permit, denied
 from keelfs.metaserver.access.policy import Denied, DeniedToken
-from keelfs.metaserver.limits import session_limits
+from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.session import session_limits
+from keelfs.metaserver.session.permits import CHANGED, Permit, denied
 from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.metaserver.session.streams import Ending
 from keelfs.metaserver.settings import encodings_in
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from keelfs.core.model import Inode, Volume
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.access.permits import Permits
     from keelfs.metaserver.access.subtree import Subtree
     from keelfs.metaserver.lease.admission import Admission
-    from keelfs.metaserver.limits.budgets import Budgets
-    from keelfs.metaserver.limits.stalls import Stalls
     from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
     from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
+    from keelfs.metaserver.replica.read_barrier import Barrier
+    from keelfs.metaserver.session.budgets import Budgets
     from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.read_barrier import Barrier
+    from keelfs.metaserver.session.permits import Permits
     from keelfs.metaserver.session.sessions import LiveSession, Sessions
+    from keelfs.metaserver.session.stalls import Stalls
 
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64

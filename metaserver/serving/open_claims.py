@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.access.guard import Guard
     from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.limits.turns import Share
     from keelfs.metaserver.session.sessions import LiveSession
+    from keelfs.metaserver.session.turns import Share
 
 _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # of removed directories above a removed file

@@ -22,8 +22,8 @@ from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.leader.writes import Writes
     from keelfs.metaserver.lease.table import LeaseTable
+    from keelfs.metaserver.replica.writes import Writes
 
 _log = structlog.get_logger(__name__)
 

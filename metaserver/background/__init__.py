@@ -1,0 +1,1 @@
+"""What the leader does on its own: it reaps orphans, sweeps the trash, makes clones, and watches space and quotas."""
