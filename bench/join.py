@@ -10,7 +10,6 @@ import argparse
 import asyncio
 import datetime
 import heapq
-import logging
 import os
 import shutil
 import socket
@@ -22,7 +21,6 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-import structlog
 import uvloop
 
 from bench.__main__ import HERE, keep
@@ -31,6 +29,7 @@ from keelfs.admin.node import joining, node_directory
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.base.log import configure_logs
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import codec, keys, machine, reads
@@ -201,7 +200,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
     parser.add_argument("--results", type=Path, default=HERE / "results", help="where the row is recorded")
     options = parser.parse_args(argv)
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+    configure_logs("warning", "console", None)
     try:
         row = measure(options)
     except (BenchError, ClientError) as error:

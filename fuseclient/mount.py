@@ -20,10 +20,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
 
-import structlog
 import uvloop
 
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.client.assembly import (
     CONSISTENCY,
     ClientConfig,
@@ -90,7 +90,7 @@ OPTIONS: Final = {
 #: The exit code if not everything could be stored (keelfs/base/exit_codes.py).
 EXIT_LOST: Final = 3
 
-log = structlog.get_logger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

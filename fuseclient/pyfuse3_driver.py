@@ -22,7 +22,6 @@ import asyncio
 import contextlib
 import errno
 import inspect
-import logging
 import stat
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -32,6 +31,7 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.base import eager
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.operations import Caller, Changes
 from keelfs.client.statistics.meter import Totals
@@ -56,7 +56,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.operations import Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _NS: Final = 1_000_000_000
 _DROPPING_MAX: Final = 1000

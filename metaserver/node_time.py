@@ -16,11 +16,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.base.time_of_day import JUMP_NS, following
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 DOUBT_NS: Final = 3600 * 10**9
 

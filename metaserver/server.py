@@ -19,7 +19,6 @@ import asyncio
 import contextlib
 import errno
 import gc
-import logging
 import os
 import random
 import shlex
@@ -31,11 +30,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import structlog
 import uvloop
 
 from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError
+from keelfs.base.log import configure_logs, get_logger
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
@@ -80,7 +79,7 @@ if TYPE_CHECKING:
     #: Serves the metrics of a server while the context lasts.
     Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: How long the event loop may keep the interpreter lock from a thread that has finished a sync. Python's default, 5 ms, is
 #: several syncs.
@@ -500,11 +499,7 @@ def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | N
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the server from the command line."""
-    logging.basicConfig(level=logging.WARNING, stream=sys.stderr)
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
+    configure_logs("info", "console", None)
     try:
         config, ready_fd = parse(argv)
         return serve(config, partial(_announce, ready_fd))

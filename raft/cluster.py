@@ -23,7 +23,6 @@ import contextlib
 import errno
 import heapq
 import itertools
-import logging
 import math
 import os
 import random
@@ -36,6 +35,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar, TypeVarTuple
 
+from keelfs.base.log import get_logger
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus, StateMachine
 from keelfs.raft.consensus.membership import Member, Membership
@@ -57,7 +57,7 @@ from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
 from keelfs.tls.contexts import TlsFiles
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import os
 import time
 from collections import deque
@@ -22,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
+from keelfs.base.log import get_logger
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, ReplicatorStatus, StateMachine
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
@@ -34,7 +34,7 @@ from keelfs.raft.log.syncer import SyncCounters, Syncer
 from keelfs.raft.log.wal import Wal, WalOptions
 
 TERM = 1
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 _RESERVE_INTERVAL_S = 1.0
 
 

@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -70,6 +71,14 @@ def _own_environment() -> Iterator[None]:
     """A worker runs files in no fixed order, so one file's variables must not reach the next."""
     with mock.patch.dict(os.environ):
         yield
+
+
+@pytest.fixture(autouse=True)
+def _own_logging() -> Iterator[None]:
+    """Once a test has configured structlog, no record reaches the `caplog` of later tests."""
+    yield
+    if structlog := sys.modules.get("structlog"):
+        structlog.reset_defaults()
 
 
 def _path_of(item: pytest.Item) -> str:

@@ -13,14 +13,12 @@ import asyncio
 import gc
 import itertools
 import json
-import logging
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any, Final, Self
 
-import structlog
 import uvloop
 
 from bench.programs import BenchError
@@ -28,6 +26,7 @@ from bench.sessions import reports
 from bench.sessions.shared_time import SharedTime
 from bench.sessions.simulated import SimulatedMount
 from keelfs.base import descriptor_limit
+from keelfs.base.log import configure_logs
 from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
@@ -137,10 +136,7 @@ async def _serve(mounts: _Mounts) -> None:
 
 if __name__ == "__main__":
     descriptor_limit.raised()
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
+    configure_logs("error", "console", None)
     gc.set_threshold(200_000, 50, 1000)  # a pause would hit all mounts at once
     _url, _count, *_signer = sys.argv[1:]
     _Loop().run_until_complete(_serve(_Mounts(VolumeUrl.parse(_url), int(_count), Path(_signer[0]) if _signer else None)))

@@ -23,7 +23,6 @@ import errno
 import functools
 import inspect
 import io
-import logging
 import os
 from collections.abc import Awaitable, Callable
 from mmap import mmap
@@ -33,6 +32,7 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.base import eager
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.log import get_logger
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import Lane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
@@ -53,7 +53,7 @@ from keelfs.fuseclient.kernel.polling import Poller
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, routes
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
 _READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied

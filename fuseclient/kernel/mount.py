@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import logging
 import os
 import shlex
 import shutil
@@ -21,9 +20,10 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 DEVICE: Final = "/dev/fuse"
 READ_AHEAD_KIB: Final = 1024

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import os
 import threading
 import time
@@ -31,6 +30,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.base.log import get_logger
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
@@ -47,7 +47,7 @@ _EVERYTHING: Final = "every name"
 _JOIN_S: Final = 1.0
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM, errno.EBADF))
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def inval_inode(nodeid: int, *, data: bool) -> bytes:

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import logging
 import os
 import signal
 import subprocess
 from collections.abc import Iterator
 from typing import Final
 
+from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 
 _CONNECTIONS: Final = "/sys/fs/fuse/connections"
@@ -28,7 +28,7 @@ _FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432  # system calls
 _FSCONFIG_CMD_CREATE: Final = 6
 _CLOEXEC: Final = 1
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @contextlib.contextmanager

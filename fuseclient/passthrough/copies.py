@@ -17,9 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.passthrough.copy import Copy
@@ -48,7 +47,7 @@ _REMEDIES: Final = {
     errno.EINVAL: "the file system of --cache-dir lacks O_DIRECT or file leases; choose another directory",
 }
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

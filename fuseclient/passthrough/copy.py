@@ -30,9 +30,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import structlog
-
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import data_version_of
 from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
@@ -56,7 +55,7 @@ _STEP_BYTES: Final = 4 << 20
 _TRIES: Final = 200  # of a round that changes keep overtaking
 _AGAIN_S: Final = 0.002
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class _NoRoom(FsError):

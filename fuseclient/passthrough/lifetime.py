@@ -6,8 +6,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar
 from keelfs.fuseclient.passthrough.calls import PassthroughCalls
 from keelfs.fuseclient.passthrough.copies import Copies
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 _THREADS: Final = 4
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager

@@ -9,8 +9,7 @@ import struct
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.protocol import Opcode
@@ -45,7 +44,7 @@ _CHANGING: Final = (_OPENING | _NAMING).union(
     map(int, (Opcode.WRITE, Opcode.IOCTL, Opcode.FALLOCATE, Opcode.COPY_FILE_RANGE, Opcode.COPY_FILE_RANGE_64)),
 )
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class RecordingDriver(KernelDriver):

@@ -26,9 +26,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Protocol
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover import descriptors
@@ -50,7 +49,7 @@ _REMINDER_S: Final = 60.0
 _WAIT_MAX_S: Final = 5.0
 _EXIT_LOST: Final = 3  # keelfs/base/exit_codes.py
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Command(Protocol):

@@ -14,10 +14,10 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import structlog
 from google.protobuf.message import DecodeError
 
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.fuseclient.takeover import records
 from keelfs.fuseclient.takeover.changes import Changes
@@ -28,7 +28,7 @@ from keelfs.fuseclient.takeover.writes import Writes
 
 JOURNAL_FILE: Final = "journal"
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class OpenHandle(NamedTuple):

@@ -9,9 +9,8 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING
 
-import structlog
-
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.client.attr import times_of
 from keelfs.client.session.meta_api import DORMANT, EXPIRED
 from keelfs.protos import meta_pb2 as pb
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from keelfs.fuseclient.takeover.journal import Journal
     from keelfs.fuseclient.takeover.writes import Write, Writes
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) -> None:

@@ -19,9 +19,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
 FORMAT_VERSION: Final = 1
@@ -41,7 +40,7 @@ _HEAD_AT: Final = 1 + _SLOT.size
 _PRIME: Final = 2**32 - 5  # folds the numbers of a slot into the checksum's first value
 _CHECKED_BYTES: Final = 512  # of the data; all of it would slow large writes down
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Damaged(ClientError):

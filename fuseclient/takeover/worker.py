@@ -16,9 +16,8 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-import structlog
-
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
@@ -49,7 +48,7 @@ STORE_S: Final = 5.0
 DRAIN_S: Final = 2.0
 _TRIM_S: Final = 10.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def tell(channel: socket.socket, message: dict[str, Any], *fds: int) -> None:

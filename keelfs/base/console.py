@@ -34,6 +34,8 @@ from rich.segment import Segments
 from rich.table import Table
 from rich.text import Text
 
+from keelfs.base.printable import plain
+
 #: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
 TABLE_COLUMNS: Final = 10_000
 
@@ -43,14 +45,6 @@ err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _SECONDS_IN_400_YEARS = 146097 * 86400
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
-
-
-def plain(text: str, keep: str = "") -> str:
-    """Escape everything unprintable except the characters in `keep`: control characters, changes of the writing direction, and
-    bytes that are not UTF-8."""
-    if text.isprintable():
-        return text
-    return "".join(one if one.isprintable() or one in keep else ascii(one)[1:-1] for one in text)
 
 
 def fail(message: str) -> None:

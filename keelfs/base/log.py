@@ -1,49 +1,128 @@
-"""The client's loggers. They write through structlog, which prints to stdout unless a program has configured it.
+"""Logging. Every module gets its logger from `get_logger`, and a command calls `configure_logs` once.
 
-A library must not print. So inside a program that uses the Python API and has not configured structlog, records go to the
-standard library's logger `keelfs`, which is silent until the program configures logging.
+Records go through structlog once it is configured, by `configure_logs` or by a program that uses the Python API. Until then
+they go to the standard library's loggers below `keelfs`, because an unconfigured structlog prints to stdout.
 
-structlog is imported on first use: that takes a tenth of a short command's time, and most commands log nothing.
+Only `configure_logs` imports structlog: the import takes a tenth of a short command's time, and most commands log nothing.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import sys
-from functools import partial
-from typing import Any
+from functools import partialmethod
+from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-_library: logging.Logger | None = None
+from keelfs.base.errors import ClientError
+from keelfs.base.printable import plain
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from structlog.typing import EventDict, Processor
+
+LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+
+_DISCARD: Final = logging.NullHandler()
 
 
-class _Logger:
+class Logger:
+    """Each method takes a message, values for its `%` placeholders, `exc_info`, and fields as keyword arguments."""
+
     def __init__(self, name: str) -> None:
         self._name = name
-        self._structured: Any = None
 
-    def __getattr__(self, method: str) -> Any:
-        if _library is not None and not ("structlog" in sys.modules and sys.modules["structlog"].is_configured()):
-            return partial(_write, getattr(_library, method))
-        if self._structured is None:
-            import structlog
+    def log(self, level: int, event: str, /, *args: object, **fields: Any) -> None:
+        # A thread may still be importing structlog, so the module may lack its functions.
+        if getattr(sys.modules.get("structlog"), "is_configured", bool)():
+            sys.modules["structlog"].get_logger(self._name).log(level, event, *args, **fields)
+        elif (standard := logging.getLogger(self._name)).isEnabledFor(level):
+            exc_info = fields.pop("exc_info", None)
+            words = [event % args if args else event, *(f"{name}={value!r}" for name, value in fields.items())]
+            standard.log(level, " ".join(words), exc_info=exc_info)
 
-            self._structured = structlog.get_logger(self._name)
-        return getattr(self._structured, method)
+    debug = partialmethod(log, logging.DEBUG)
+    info = partialmethod(log, logging.INFO)
+    warning = partialmethod(log, logging.WARNING)
+    error = partialmethod(log, logging.ERROR)
+    exception = partialmethod(log, logging.ERROR, exc_info=True)
 
 
-def _write(method: Any, event: str, exc_info: object = None, **fields: object) -> None:
-    text = " ".join([event, *(f"{name}={value!r}" for name, value in fields.items())])
-    method(text, **({} if exc_info is None else {"exc_info": exc_info}))
-
-
-def get_logger(name: str) -> Any:
-    """Like structlog.get_logger."""
-    return _Logger(name)
+def get_logger(name: str) -> Logger:
+    """The logger of the module `name`."""
+    return Logger(name)
 
 
 def log_as_library() -> None:
-    """See the module docstring."""
-    global _library
-    if _library is None:
-        _library = logging.getLogger("keelfs")
-        _library.addHandler(logging.NullHandler())
+    """Stay silent in a program that has configured no logging. Otherwise the standard library prints warnings to stderr."""
+    logging.getLogger("keelfs").addHandler(_DISCARD)
+
+
+def quiet_library(name: str, *, keep_errors: bool = False) -> None:
+    """Drop a third-party library's records, except the critical ones."""
+    logging.getLogger(name).setLevel(logging.ERROR if keep_errors else logging.CRITICAL)
+
+
+def configure_logs(level: str, form: str, path: Path | None) -> None:
+    """Log to stderr, or append to `path`. `form` is 'console' or 'json'. ClientError: a bad argument."""
+    import structlog
+
+    if level not in LEVELS or form not in ("console", "json"):
+        raise ClientError(
+            f"log level {level!r} or format {form!r} is unknown; use {'|'.join(LEVELS)} and console|json", exit_code=2
+        )
+    stream: Any = sys.stderr
+    if path is not None:
+        try:
+            stream = path.open("a", buffering=1)
+        except OSError as error:
+            raise ClientError(f"cannot write the log file {path}: {error.strerror}") from error
+    people = structlog.dev.ConsoleRenderer(
+        colors=stream.isatty(), pad_event_to=30, exception_formatter=structlog.dev.plain_traceback
+    )
+    shared: list[Processor] = [structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso", utc=True)]
+    last = [structlog.processors.JSONRenderer()] if form == "json" else [_printable, people]
+    structlog.configure(
+        processors=[*shared, structlog.processors.format_exc_info, *last],
+        wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
+        logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _Lossy(stream))),
+    )
+    logging.basicConfig(level=logging.WARNING, handlers=[_Forward()], force=True)  # others' libraries are chatty
+
+
+class _Lossy:
+    """A stream whose writes never fail: a full disk or a closed pipe loses log lines but does not stop the process. With
+    `keelfs server -d` the log is on the same disk as the data."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            self._stream.write(text)
+
+    def flush(self) -> None:
+        with contextlib.suppress(OSError):
+            self._stream.flush()
+
+
+def _printable(logger: object, method: str, event: EventDict) -> EventDict:
+    """Names and errors from other machines, as a terminal may show them; a traceback keeps its lines."""
+    return {
+        key: plain(value, keep="\n" if key == "exception" else "") if isinstance(value, str) else value
+        for key, value in event.items()
+    }
+
+
+class _Forward(logging.Handler):
+    """Makes the records of third-party libraries look like ours."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        import structlog
+
+        try:
+            logger = structlog.get_logger(record.name)
+            logger.log(record.levelno, record.getMessage(), exc_info=record.exc_info or None)
+        except Exception:
+            self.handleError(record)

@@ -11,9 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.client.assembly import open_cache, open_store
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group.cache_group import CacheGroup
@@ -23,7 +22,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,11 +14,10 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, Self
 
-import structlog
-
 from keelfs import __version__
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
 from keelfs.csi.names import DRIVER
 
 try:
@@ -43,7 +42,7 @@ _EVENT_AGAIN_S: Final = 600.0
 _EVENTS_REMEMBERED: Final = 4096
 _MESSAGE_MAX: Final = 1024
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import grpc
-import structlog
 from grpc import StatusCode
 
 from keelfs import __version__
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
 from keelfs.csi.names import DRIVER
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
@@ -45,7 +45,7 @@ _BY_EXIT: Final[dict[int, StatusCode]] = {
     ExitCode.DENIED: StatusCode.PERMISSION_DENIED,
 }
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class CsiError(ClientError):

@@ -8,13 +8,12 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.csi.api import Api, ApiError, Json, Kind
 
 _WAITS_S: Final = (0.5, 30.0)  # after a failure: the first and the longest
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def name_of(one: Json) -> str:

@@ -21,7 +21,6 @@ from http import HTTPStatus
 from importlib import resources
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
@@ -29,6 +28,7 @@ from starlette.routing import Route
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
 from keelfs.dashboard import actions, pages, questions, rendering
 from keelfs.dashboard.answers import Answers, is_refusal, is_silence
 from keelfs.dashboard.clients import Line
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     Handler = Callable[[Request], Awaitable[Response]]
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 HEADERS: Final = {
     "Content-Security-Policy": (

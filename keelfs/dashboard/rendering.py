@@ -10,8 +10,9 @@ import jinja2
 from markupsafe import Markup
 
 from keelfs import __version__
-from keelfs.base.console import age_text, duration_text, plain, rate_text, size_text, time_text
+from keelfs.base.console import age_text, duration_text, rate_text, size_text, time_text
 from keelfs.base.errors import ClientError
+from keelfs.base.printable import plain
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
 

@@ -10,10 +10,9 @@ import errno
 import time
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
-import structlog
-
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
 from keelfs.gateway.keys import read_keys
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     #: Connects with a key's identity. The stack ends the connection. Raises ClientError.
     Connect = Callable[[AccessKey, contextlib.AsyncExitStack], Awaitable[Tree]]
 
-log = structlog.get_logger()
+log = get_logger(__name__)
 
 REQUESTS_MAX: Final = 256  # of one key at a time
 LOOK_S: Final = 1.0

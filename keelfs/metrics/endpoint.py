@@ -12,14 +12,13 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver.config import EXIT_ADDRESS, ServerError, split_address
 from keelfs.metaserver.port.listener import Listener, Opening, PortLimits
 from keelfs.metrics import exposition
 from keelfs.metrics.metric import Group, Source
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _LIMITS: Final = PortLimits(settled=16, openings=16)
 _REQUEST_BYTES_MAX: Final = 16 << 10

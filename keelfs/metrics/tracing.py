@@ -8,18 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import socket
 import threading
 import time
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from keelfs import __version__
-from keelfs.base.console import plain
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger, quiet_library
+from keelfs.base.printable import plain
 from keelfs.client.statistics.operation_log import Filter, OperationLog
 
 try:
@@ -46,13 +44,13 @@ if TYPE_CHECKING:
 TRACES_PER_S: Final = 10
 _LAST_EXPORT_S: Final = 2.0  # how long the end of a mount waits for the collector
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager
 async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
     """Trace the operations that take at least `from_s`. Raises ClientError."""
-    logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)  # it logs every attempt; _Exporter logs the first
+    quiet_library("opentelemetry")  # it logs every attempt; _Exporter logs the first
     about = {
         "service.name": "keelfs-mount",
         "service.version": __version__,

@@ -6,7 +6,6 @@ A URL is a secret. The messages of urllib3 and of a store may repeat it, so only
 from __future__ import annotations
 
 import email.utils
-import logging
 import os
 import re
 import secrets
@@ -18,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 
 import urllib3
 
+from keelfs.base.log import quiet_library
 from keelfs.objects.block import BLOCK_BYTES_MAX, object_bytes_max
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.s3 import S3Store, answered_error
@@ -30,7 +30,7 @@ _RETRY: Final = urllib3.Retry(1, respect_retry_after_header=False)
 _CONNECTIONS: Final = 64
 _PARTIAL, _EXISTS, _BEYOND_END = 206, 412, 416
 
-logging.getLogger("urllib3").setLevel(logging.ERROR)  # it logs URLs
+quiet_library("urllib3", keep_errors=True)  # it logs URLs
 
 
 class UrlClient:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import datetime
 import functools
-import logging
 import os
 import ssl
 import stat
@@ -25,6 +24,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
+from keelfs.base.log import get_logger
 from keelfs.tls import verified
 from keelfs.tls.certificates import (
     CA_NAME,
@@ -38,7 +38,7 @@ from keelfs.tls.certificates import (
     read_file,
 )
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _AGAIN_S: Final = 10.0  # invalid files are checked again after this time, changed or not: they may have become valid
 

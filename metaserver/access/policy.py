@@ -14,8 +14,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.base.time_of_day import JUMP_NS
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.access.caller import Caller
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: Refusals are counted for this many names, and for all further ones together.
 NAMES_COUNTED_MAX: Final = 1024

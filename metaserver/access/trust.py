@@ -5,8 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.tls.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
@@ -15,7 +14,7 @@ if TYPE_CHECKING:
     from keelfs.tls.contexts import Standing, TlsFiles
     from keelfs.tls.verified import Verified
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Trust:

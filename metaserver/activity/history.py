@@ -17,8 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.model import Settings, Volume
@@ -28,7 +27,7 @@ from keelfs.metaserver.node_time import NodeTime
 from keelfs.raft.log import atomic_file
 from keelfs.raft.log.disk import RealDisk
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 FILE_NAME: Final = "usage-history"
 INTERVAL_S: Final = 10.0

@@ -14,8 +14,7 @@ import json
 import uuid
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads
 from keelfs.core.cluster import mirror, succession
@@ -44,7 +43,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
     from keelfs.metaserver.leader.leadership import Leadership
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 DESTROY_STEP: Final = 500
 _STALL_BYTES_MAX: Final = 16 << 10

@@ -15,8 +15,7 @@ import uuid
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
     from keelfs.raft.api import ClusterControl
     from keelfs.raft.consensus.membership import Membership
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 PIECE_BYTES: Final = 1 << 20
 DIGEST_WAIT_DEFAULT_S: Final = 30.0

@@ -14,9 +14,9 @@ import sys
 import uuid
 from typing import TYPE_CHECKING, Final
 
-import structlog
 from google.protobuf.message import DecodeError
 
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver import child_process
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 PIECE_BYTES: Final = 256 << 10
 #: The limit on concurrent dumps: together they may use one or two cores, and each keeps the state's file from reusing pages.

@@ -19,8 +19,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
-import structlog
 
+from keelfs.base.log import get_logger
 from keelfs.core.access.grant import Role
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.admin.call_rules import RULES, VISITS, authorize, authorize_visit
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.leader.leadership import Leadership
     from keelfs.metaserver.port.admin_port import Connection
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 REVIEW_S: Final = 1.0
 #: A stream that must end says why with its next message. If it has none within this time, its connection is closed.

@@ -6,8 +6,7 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.leader.leadership import Leadership
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class GrantAdmin(AdminPortService):

@@ -7,8 +7,7 @@ import errno
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import machine, reads
 from keelfs.core.access.grant import Mode
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.mirror.follower import Follower
     from keelfs.metaserver.mirror.known_mirrors import Known
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: How long a planned promotion waits for entries that the source has acknowledged and this cluster lacks.
 CATCH_UP_S: Final = 20.0

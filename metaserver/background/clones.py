@@ -23,8 +23,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine
 from keelfs.core.entry import Result
@@ -46,7 +45,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metaserver.store.view import View
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 CLONES_MAX: Final = 4
 #: Limits of one step, which blocks other operations for a few milliseconds.

@@ -12,8 +12,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.entry import QUOTA_DIRECTORY
@@ -34,7 +33,7 @@ INTERVAL_S: Final = 20.0
 REST: Final = 50  # the pause, as a multiple of the last survey's duration
 TOLD_MAX: Final = 1000
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Fullest(NamedTuple):

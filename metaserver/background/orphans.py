@@ -12,8 +12,7 @@ import asyncio
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.model import Ino
 from keelfs.raft.errors import ReplicationError
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.replica.observers import Handlers
     from keelfs.metaserver.replica.writes import Writes
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 BATCH: Final = 256
 CHUNKS_PER_REAP: Final = 256  # chunk records removed from one inode per step

@@ -8,8 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.context import load_known
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.lease.table import LeaseTable
     from keelfs.metaserver.replica.writes import Writes
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: Between two steps, so that they take less than a third of the leader's time.
 PAUSE_S: Final = 0.05

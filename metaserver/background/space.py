@@ -11,9 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-import structlog
+from keelfs.base.log import get_logger
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 INTERVAL_S: Final = 1.0
 LOG_LOW_LOOKS: Final = 3

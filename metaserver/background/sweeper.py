@@ -13,8 +13,7 @@ import contextlib
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import succession
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.open_files import OpenFiles
     from keelfs.metaserver.store.layered import LayeredStore
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: Inodes per step. A step blocks requests for about 10 ms.
 STEP: Final = 500

@@ -18,8 +18,7 @@ import os
 from bisect import bisect_right
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import Block, Damaged, Point
 from keelfs.metaserver.errors import MetaserverError
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
 
     from keelfs.raft.log.disk import Disk
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 SUFFIX: Final = ".records"
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})

@@ -10,8 +10,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.entry import FinishDeletes
 from keelfs.core.errors import CorruptState, FsError
@@ -31,7 +30,7 @@ INTERVAL_S: Final = 2.0
 _SERVICE: Final = 0  # in place of a session
 _SLICES: Final = 128
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

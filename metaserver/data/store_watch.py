@@ -15,8 +15,7 @@ import contextlib
 import json
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import succession
@@ -42,7 +41,7 @@ _ID_MAX: Final = 64
 #: Allowed besides what a replaced cluster allows: what claims, moves or destroys the volume.
 _ALLOWED: Final = (ops.SetVolume, ops.DestroyVolume, ops.FinishDeletes)
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def lost_text(volume: str, owner: str) -> str:

@@ -15,8 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, quarantine, reads, volumes
 from keelfs.core.cluster import formats, mirror, succession
 from keelfs.core.entry import Reap
@@ -84,7 +83,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.store.view import View
     from keelfs.raft.consensus.membership import Member
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _DELETES_INTERVAL_S: Final = 2.0
 _MEMBERS_INTERVAL_S: Final = 1.0

@@ -14,8 +14,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core.cluster import claims, mirror, succession
 from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
 from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
@@ -30,7 +29,7 @@ from keelfs.raft.api import ClusterControl
 from keelfs.raft.consensus.membership import Member
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _ANSWERED_S: Final = 0.1
 _AGAIN_S: Final = 0.5

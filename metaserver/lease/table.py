@@ -15,8 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import footprint
 from keelfs.core.tree import directory
 from keelfs.metaserver.lease.headroom import LeaseRoom, adjust
@@ -47,7 +46,7 @@ _ALL_BUT_ONE: Final = 0
 
 _REVOKED: Final = Ending(meta_pb2.End.UNAVAILABLE, "failed", "the client did not answer a recall in time; resume the session")
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)

@@ -17,9 +17,9 @@ import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc
-import structlog
 from google.protobuf.message import DecodeError
 
+from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import Fence, Item, MirrorRecord
 from keelfs.core.errors import CorruptState, FsError
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     _Items = tuple[Item, ...]
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: Advice when the source no longer has the next records.
 ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"

@@ -12,8 +12,7 @@ import asyncio
 import hmac
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.sessions import Sessions
     from keelfs.protocol.client_stream import ClientStream
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _ATTACH_S: Final = 3.0  # an election at the source takes a second; clients wait for 5
 _AGAIN_S: Final = 0.2

@@ -14,8 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.cluster import claims
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.replica.writes import Writes
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 NOTE_S: Final = 10.0
 GRACE_S: Final = 60.0

@@ -18,8 +18,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.cluster import chosen, mirror
@@ -38,7 +37,7 @@ from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import changelog_pb2
 from keelfs.raft.api import Replicator
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 ARRIVALS_MAX: Final = 200_000
 ANSWER_MAX: Final = 50_000

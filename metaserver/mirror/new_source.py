@@ -11,8 +11,7 @@ import errno
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import EndMirror, Item, MirrorRecord, TurnMirror
 from keelfs.core.errors import FsError
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
     from keelfs.core.entry import Op
     from keelfs.metaserver.leader.leader_state import ServerResources
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str) -> int:

@@ -10,8 +10,7 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
@@ -20,7 +19,7 @@ from keelfs.protos import changelog_pb2
 if TYPE_CHECKING:
     from keelfs.metaserver.leader.leader_state import ServerResources
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 REPORT_S: Final = 1.0
 

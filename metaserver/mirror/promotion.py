@@ -13,8 +13,7 @@ import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.cluster import claims, succession
 from keelfs.core.errors import FsError
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
     from keelfs.core.entry import Result
     from keelfs.metaserver.leader.leader_state import ServerResources
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 ASK_S: Final = 3.0
 TELL_S: Final = 2.0

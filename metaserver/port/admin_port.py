@@ -22,8 +22,7 @@ import socket
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver.access.caller import Caller, of_connection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
 from keelfs.metaserver.port.foreign_protocols import http1
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.port.listener import Opening, PortLimits
     from keelfs.tls.verified import Verified
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 CALLS_MAX: Final = 4096  # under way at a time
 #: Of one name's requests that have not fully arrived. Each counts as 64 KiB and its data, so it cannot take all calls either.

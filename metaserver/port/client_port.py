@@ -22,8 +22,7 @@ import time
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Final, cast
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port import foreign_protocols
 from keelfs.metaserver.port.listener import LINGER_S, Listener, PortLimits
@@ -43,7 +42,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metaserver.session.streams import Stream
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _WRITE_HIGH_BYTES: Final = 64 << 10
 _PIECE_BYTES: Final = 64 << 10

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver import child_process
 from keelfs.metaserver.config import DASHBOARD_SOCKET, SOCKETS, ServerConfig
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 _AGAIN_S: Final = 5.0
 

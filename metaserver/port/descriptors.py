@@ -9,14 +9,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver.port.listener import PortLimits
 
 if TYPE_CHECKING:
     from keelfs.metaserver.config import ServerConfig
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 RESERVED: Final = 512
 ENOUGH: Final = 4224  # for SESSIONS_MIN

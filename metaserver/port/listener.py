@@ -22,15 +22,14 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 LINGER_S: Final = 5.0
 #: With thousands of connections, an iteration of the event loop takes long. One accept in each would starve new clients.

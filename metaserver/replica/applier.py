@@ -20,8 +20,7 @@ import traceback
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, reads, volumes
 from keelfs.core.cluster import succession
 from keelfs.core.entry import Entry, Item, Result
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.store.api import Incoming, Store
     from keelfs.metaserver.store.view import View
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: The limit on open captures: each keeps the store's file from reusing pages.
 CAPTURES_MAX: Final = 4

@@ -14,8 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.replica.applier import Applier
     from keelfs.raft.api import ClusterControl
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 MARKER: Final = b"self-verification"
 JITTER: Final = 0.25

@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.streams import Stream
     from keelfs.protos import meta_pb2
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 CHUNKS_MAX: Final = 64
 

@@ -18,8 +18,7 @@ import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
@@ -61,7 +60,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.sessions import LiveSession
 
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
 #: A stream's frames without work cost its identity nothing, at about the rate at which a mount renews and reports. Otherwise

@@ -14,8 +14,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core.errors import FsError
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, leaves_reserve, owner_of, reserves
 from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Conduct
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.sessions import Sessions
     from keelfs.metaserver.session.streams import Stream
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 WATCHES_MAX: Final = 1 << 23
 OPEN_MAX: Final = 1 << 20

@@ -23,8 +23,7 @@ import math
 import secrets
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
@@ -49,7 +48,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.streams import Stream
     from keelfs.tls.verified import Verified
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 CLIENT_CHARS_MAX: Final = 1024
 UNUSED_TTL_S: Final = 10.0  # for a session without a stream whose client has sent nothing after attaching

@@ -17,8 +17,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, connected
 from keelfs.metaserver.session.streams import Ending
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.config import ServerConfig
     from keelfs.raft.consensus.membership import Member
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 #: An operation in the log cannot be interrupted. It counts as a stall from the shortest election time-out on.
 APPLIED_S: Final = 1.0

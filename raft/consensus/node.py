@@ -15,10 +15,10 @@ commit index by itself: only a state that a leader vouched for can be installed,
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVarTuple
 
+from keelfs.base.log import get_logger
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.agreement import Agreement
 from keelfs.raft.consensus.catch_up import CatchUp
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from keelfs.raft.consensus.progress import Progress
     from keelfs.raft.log.raft_log import RaftLog
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 Ts = TypeVarTuple("Ts")
 
 EAGAIN: Final = 11

@@ -17,9 +17,9 @@ One layer of the node, on top of elections.py. node.py adds the external interfa
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING
 
+from keelfs.base.log import get_logger
 from keelfs.raft.consensus.batching import Batching
 from keelfs.raft.consensus.elections import Elections
 from keelfs.raft.consensus.messages import Append, AppendReply
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from keelfs.raft.errors import ReplicationError
     from keelfs.raft.log.raft_log import RaftLog
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class Replication(Elections):

@@ -16,12 +16,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 import os
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from keelfs.base.log import get_logger
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.image.file import (
     ImageDamaged,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from keelfs.raft.log.disk import Disk
     from keelfs.raft.log.identity import Identity
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 DIRECTORY: Final = "images"
 SAVE_PREFIX: Final = "save-"  # prefix of the directories for `save`

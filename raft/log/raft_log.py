@@ -15,7 +15,6 @@ Not here: which entries to accept or to truncate (replication.py), which files m
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -24,6 +23,7 @@ from typing import overload
 
 from pysyncobj.journal import Journal as PySyncObjJournal
 
+from keelfs.base.log import get_logger
 from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
@@ -44,7 +44,7 @@ WAL_NAME = "wal"
 _COMMAND_OF_KIND = {DATA: b"\0", NOOP: b"\1", MEMBERSHIP: b"\2", MARKER: b"\4"}
 _KIND_OF_COMMAND = {command[0]: kind for kind, command in _COMMAND_OF_KIND.items()}
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,10 @@ finds no space, the reserve is released for it, and allocated again with the spa
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from typing import TYPE_CHECKING
 
+from keelfs.base.log import get_logger
 from keelfs.raft.log.atomic_file import replace
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ BLOCK = 4096
 SIZE = 4 * BLOCK  # one block is lost to every file that is first created on a full disk
 NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class Reserve:

@@ -12,13 +12,13 @@ entries. Only `take` and the properties are called from other threads.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from keelfs.base.log import get_logger
 from keelfs.raft.log.recovery import SPARE_SUFFIX
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 Job = Callable[[], None]
 _ZERO_STEP = 1 << 20
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class Housekeeper(Protocol):

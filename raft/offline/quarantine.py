@@ -5,10 +5,10 @@ Without it, the node would serve the wrong state again after the next start, unt
 
 from __future__ import annotations
 
-import logging
 import os
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.log import get_logger
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import atomic_file
 
@@ -19,7 +19,7 @@ FILE_NAME: Final = "diverged"
 _SIZE_MAX: Final = 4096
 _ADVICE: Final = "remove this node from the cluster, and add it again with an empty directory"
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def close(disk: Disk, directory: str, reason: str) -> None:

@@ -17,13 +17,13 @@ The book guards against operators' mistakes and faulty disks. The safety of log 
 from __future__ import annotations
 
 import json
-import logging
 import os
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
+from keelfs.base.log import get_logger
 from keelfs.base.names import NAME
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import atomic_file
@@ -40,7 +40,7 @@ PEERS_MAX: Final = 64
 
 _MAGIC: Final = b"KEELPEERS1"
 _SIZE_MAX: Final = 64 << 10
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

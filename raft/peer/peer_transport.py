@@ -21,10 +21,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.notices import Notices
 from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from keelfs.raft.log.identity import Identity
     from keelfs.raft.peer.peer_book import PeerBook
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _KEPT_BYTES_MAX: Final = 1 << 20
 _DETAIL_MAX: Final = 400

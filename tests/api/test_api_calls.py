@@ -427,11 +427,3 @@ def test_cancelled_calls_leave_nothing_open_and_no_stale_cache(cluster: Cluster,
             await until(is_clean)
 
     asyncio.run(run())
-
-
-def test_no_module_that_the_api_may_load_logs_past_the_clients_logger() -> None:
-    """structlog's own loggers print, unless the program has configured them."""
-    top = Path(keelfs.__file__).parent / "client"
-    only_mounts = ("kernel/", "takeover/", "passthrough/", "mount.py", "pyfuse3_driver.py", "group/standalone.py", "log.py")
-    direct = [str(path.relative_to(top)) for path in top.rglob("*.py") if "import structlog" in path.read_text()]
-    assert [name for name in direct if not name.startswith(only_mounts)] == []

@@ -12,11 +12,10 @@ import sys
 from pathlib import Path
 
 import pytest
-import structlog
 from rich.console import Console
 
 from keelfs.base import console
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs, get_logger
 
 #: Sets the window's title, clears the screen, changes the direction, is no UTF-8, and is markup, an emoji and a format to rich.
 HOSTILE = "a\x1b]0;x\x07\x1b[2J\u202eb\udcff\r\n[red][/] :smile: {task}"
@@ -77,15 +76,11 @@ def test_json_keeps_every_byte(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_logs_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
-    before = structlog.get_config()
+    configure_logs("info", "console", None)
     try:
-        configure_logs("info", "console", None)
-        try:
-            raise ValueError(HOSTILE)
-        except ValueError:
-            structlog.get_logger("test").exception(HOSTILE, client="\x1b[2J")
-    finally:
-        structlog.configure(**before)
+        raise ValueError(HOSTILE)
+    except ValueError:
+        get_logger("test").exception(HOSTILE, client="\x1b[2J")
     said = capsys.readouterr().err
     assert said.count(SAFE) == 2
     assert r"client=\x1b[2J" in said

@@ -1,16 +1,19 @@
-"""The log of a long-running process."""
+"""Where log records go."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 
+import pytest
+
 TALKS = """
-import logging, structlog
-from keelfs.base.logs import configure_logs
+import logging
+from keelfs.base.log import configure_logs, get_logger
 configure_logs("info", "console", None)
 for _ in range(1000):
-    structlog.get_logger("server").info("a line that finds no room", filler="x" * 100)
+    get_logger("server").info("a line that finds no room", filler="x" * 100)
 logging.getLogger("library").warning("another one")
 print("alive")
 """
@@ -29,3 +32,35 @@ def test_a_log_whose_reader_is_gone_ends_nothing() -> None:
             [sys.executable, "-c", TALKS], stdout=subprocess.PIPE, stderr=reader.stdin, text=True, check=False
         )
     assert done.stdout == "alive\n"
+
+
+def _stderr_of(setup: str) -> str:
+    program = f"""
+import logging, sys
+from keelfs.base.log import *
+{setup}
+log = get_logger("keelfs.test")
+log.debug("hidden")
+log.warning("%d%% full", 99, disk="sda")
+print("structlog" in sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == f"{'configure_logs' in setup}\n"
+    return done.stderr
+
+
+@pytest.mark.parametrize(
+    ("setup", "expected"),
+    [
+        ("", "99% full disk='sda'\n"),
+        ("log_as_library()", ""),
+        ("log_as_library(); logging.basicConfig()", "WARNING:keelfs.test:99% full disk='sda'\n"),
+    ],
+)
+def test_records_go_to_the_standard_library_until_structlog_is_configured(setup: str, expected: str) -> None:
+    assert _stderr_of(setup) == expected
+
+
+def test_json_lines() -> None:
+    record = json.loads(_stderr_of("configure_logs('info', 'json', None)"))
+    assert (record["event"], record["level"]) == ("99% full", "warning")

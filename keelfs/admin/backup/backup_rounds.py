@@ -18,13 +18,12 @@ from contextlib import closing
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
-import structlog
-
 from keelfs.admin.backup import backups
 from keelfs.admin.backup.backups import Backup
 from keelfs.admin.stores.store_owner import claim
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.objects.stores import is_local, open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
@@ -35,7 +34,7 @@ COUNT_DEFAULT: Final = 24
 #: The first check comes early, so that the operator sees missing credentials soon.
 FIRST_S: Final = 30.0
 _ERROR_MAX: Final = 500
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Done(NamedTuple):

@@ -35,9 +35,9 @@ from keelfs.admin.doctor.probes.mount import served_at
 from keelfs.admin.doctor.redaction import REDACTED, Redactor, secrets_in
 from keelfs.admin.doctor.scope import Scope
 from keelfs.admin.node import node_settings
-from keelfs.base.console import plain
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.printable import plain
 from keelfs.config.mounted import log_path
 from keelfs.config.settings import settings
 

@@ -27,12 +27,11 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-import structlog
-
 from keelfs.admin.stores import mirror_store
 from keelfs.admin.stores.garbage import needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.core.cluster import chosen
 from keelfs.core.cluster.chosen import Part
 from keelfs.objects import garbage, ownership, sharing
@@ -59,7 +58,7 @@ _BACKOFF_MAX_S: Final = 30.0
 
 T = TypeVar("T")
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Slice(NamedTuple):

@@ -9,7 +9,7 @@ import typer
 from keelfs.base.background import Ready
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.cli.commands.cache_options import DEFAULT_CACHE, CacheOptions
 from keelfs.cli.commands.connection import grouped
 from keelfs.cli.commands.mount import reporting

@@ -10,7 +10,8 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import emit_fields, emit_json, plain, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, size_text, time_text
+from keelfs.base.printable import plain
 from keelfs.changes import Change, Changes, Position, client_of, target_url
 from keelfs.cli.commands.connection import AdminOption, ReachingCommands
 from keelfs.client.volume_url import SCHEME

@@ -16,7 +16,7 @@ from keelfs.base.background import Ready
 from keelfs.base.console import command, counted, emit_fields, emit_json, err, fail, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.cli.commands.connection import AdminOption, JsonOption
 from keelfs.cli.commands.trash import EMPTY_TRASH
 from keelfs.client.volume_url import SCHEME, VolumeUrl

@@ -12,7 +12,7 @@ import typer
 from keelfs.admin_client import asked
 from keelfs.base.console import emit_fields, emit_json, emit_table, progress, size_text
 from keelfs.base.errors import ClientError
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of

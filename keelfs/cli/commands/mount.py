@@ -17,7 +17,7 @@ from keelfs.base.background import Ready, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.cli.commands.cache_options import DEFAULT_CACHE, CacheOptions
 from keelfs.cli.commands.connection import MetricsOption, grouped

@@ -15,7 +15,7 @@ from keelfs.base.background import Ready, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
 from keelfs.cli.commands.connection import DashboardOption, MetricsOption
 from keelfs.client.volume_url import parse_address

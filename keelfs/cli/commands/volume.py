@@ -23,7 +23,7 @@ from keelfs.base.console import (
 )
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
 from keelfs.cli.commands.connection import (
     AdminOption,

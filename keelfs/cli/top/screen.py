@@ -11,7 +11,8 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from keelfs.admin.node.cluster_view import Level, judge
-from keelfs.base.console import counted, duration_text, plain, rate_text, size_text
+from keelfs.base.console import counted, duration_text, rate_text, size_text
+from keelfs.base.printable import plain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

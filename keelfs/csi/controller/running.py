@@ -8,15 +8,14 @@ import socket
 from pathlib import Path
 from typing import Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.csi.controller.service import Controller
 from keelfs.csi.serving import serving, until_stopped
 from keelfs.protos import csi_pb2_grpc
 
 _LEASE: Final = "keelfs-controller"
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 async def run(path: Path, *, builtin: bool, bind_snapshots: bool, topology: bool, check_s: float) -> None:

@@ -8,15 +8,14 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.csi import api, secret
 from keelfs.csi.api import Api, ApiError, Json
 
 _TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
 _KUBELET_AGAIN_S: Final = 60.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Cluster:

@@ -8,9 +8,8 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi.node.host import Host
 from keelfs.csi.node.mounts import Mounts
 from keelfs.csi.node.registration import registered
@@ -20,7 +19,7 @@ from keelfs.protos import csi_pb2_grpc
 
 _AGAIN_S: Final = 30.0
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager

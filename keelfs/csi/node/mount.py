@@ -18,11 +18,10 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
 from keelfs.csi.mount_options import Options
 from keelfs.csi.node import caches, child, mount_pod
 from keelfs.csi.node.child_calls import Call
@@ -51,7 +50,7 @@ _RECREATED: Final = (
     "HostToContainer, containers get the new mount without a restart"
 )
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Mount:

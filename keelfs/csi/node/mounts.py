@@ -9,10 +9,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import structlog
-
 from keelfs.base.console import second_text
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.csi.names import MOUNT_LABEL
 from keelfs.csi.node import caches, child
@@ -26,7 +25,7 @@ from keelfs.tls.certificate_expiry import WARN_BEFORE_S
 #: The values of the Secrets that a chore has read, by name and namespace.
 _Secrets = dict[tuple[str, str], dict[str, str] | None]
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Mounts:

@@ -7,14 +7,13 @@ import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import structlog
-
+from keelfs.base.log import get_logger
 from keelfs.csi.names import DRIVER
 from keelfs.csi.serving import serving
 from keelfs.protos import registration_pb2 as pb
 from keelfs.protos import registration_pb2_grpc
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class _Registration(registration_pb2_grpc.RegistrationServicer):

@@ -10,10 +10,10 @@ import posixpath
 import time
 from typing import TYPE_CHECKING, Final
 
-import structlog
 from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.config.target import FS_TYPE
 from keelfs.csi import names
@@ -46,7 +46,7 @@ _NO_USER_NAMESPACES: Final = (
     "remove hostUsers, and set runAsUser instead"
 )
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):

@@ -7,9 +7,8 @@ import secrets
 import time
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi.node import mount_pod
 from keelfs.fuseclient.takeover.status import State
 
@@ -28,7 +27,7 @@ _LOOK_MAX_S: Final = 10.0
 _PAUSE_MAX_S: Final = 30.0  # between pods that never serve
 _UPGRADE_PAUSE_MAX_S: Final = 600.0  # the same while an older pod serves: each attempt makes programs wait
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Succession:

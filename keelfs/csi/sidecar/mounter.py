@@ -16,9 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-import structlog
-
 from keelfs.base import mount_table
+from keelfs.base.log import get_logger
 from keelfs.csi.mount_options import Options
 from keelfs.csi.sidecar import layout
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -32,7 +31,7 @@ _STEP_S: Final = 0.1
 _IDLE_STEP_S: Final = 0.5
 _OPTIONS_BYTES_MAX: Final = 4096
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class ClaimMount:

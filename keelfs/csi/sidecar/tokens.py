@@ -13,9 +13,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi import api as kinds
 from keelfs.csi.api import Api, ApiError, Json
 from keelfs.csi.extracts import Extracts
@@ -32,7 +31,7 @@ _ROUND_S: Final = 0.5
 _WRITES_MAX: Final = 8  # in a round
 _LABEL_MAX: Final = 64
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Need(NamedTuple):

@@ -12,7 +12,6 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-import structlog
 import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
@@ -21,6 +20,7 @@ from starlette.routing import Route
 
 from keelfs import web_server
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi.api import Api
 from keelfs.csi.sidecar import admission
 from keelfs.csi.sidecar.certificate import Certificate
@@ -34,7 +34,7 @@ _AGAIN_S: Final = 1.0
 #: The server ends idle connections, and a request that met such an end would let a pod in without its sidecars.
 _CLOSE: Final = {"Connection": "close"}
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 def application(api: Api, template: Template) -> Starlette:

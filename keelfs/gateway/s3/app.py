@@ -11,9 +11,8 @@ import secrets
 import time
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.gateway.record import CHECKSUM, META, STANDARD
 from keelfs.gateway.s3 import bucket_calls, multipart_calls, object_calls
 from keelfs.gateway.s3.body import Body
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
     from keelfs.gateway.s3.call import Memory
     from keelfs.gateway.tenants import Tenants
 
-log = structlog.get_logger()
+log = get_logger(__name__)
 
 #: By the method, what the path names, and the parameters that choose the operation.
 ROUTES: Final[dict[tuple[str, ...], Callable[[Call], Awaitable[Reply]]]] = {

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import contextlib
 import hmac
-import logging
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote_to_bytes
 
@@ -16,6 +15,7 @@ from wsgidav.request_resolver import RequestResolver
 from wsgidav.wsgidav_app import WsgiDAVApp
 
 from keelfs.base.errors import FsError
+from keelfs.base.log import quiet_library
 from keelfs.gateway.serving import respond
 from keelfs.gateway.tree import PIECE_BYTES
 from keelfs.gateway.webdav.checks import is_utf8
@@ -36,7 +36,7 @@ class Share:
     """The WsgiDAV of one access key, which holds the key's WebDAV locks."""
 
     def __init__(self, tree: Tree) -> None:
-        logging.getLogger("wsgidav").setLevel(logging.CRITICAL)  # it would log a traceback for each broken upload
+        quiet_library("wsgidav")  # it would log a traceback for each broken upload
         settings = {
             "provider_mapping": {"/": Provider(tree, asyncio.get_running_loop())},
             "middleware_stack": [ErrorPrinter, RequestResolver],

@@ -11,13 +11,13 @@ import re
 import threading
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import structlog
 from wsgidav import xml_tools
 from wsgidav.dav_error import DAVError
 from wsgidav.dav_provider import DAVCollection, DAVNonCollection, DAVProvider
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.client.attr import lacks_xattrs
 from keelfs.gateway.record import derived_etag, matches
 from keelfs.gateway.serving import break_off, is_gone
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from keelfs.gateway.tree import File, Names, Tree
     from keelfs.gateway.webdav.checks import Environ
 
-log = structlog.get_logger()
+log = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
 from keelfs.config.settings import settings
 from keelfs.objects.key_source import forbid_core_dumps

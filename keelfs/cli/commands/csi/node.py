@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.objects.key_source import forbid_core_dumps

@@ -12,7 +12,7 @@ import typer
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
 from keelfs.config.settings import settings
 from keelfs.objects.key_source import forbid_core_dumps

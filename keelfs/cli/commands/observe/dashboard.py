@@ -16,7 +16,7 @@ from keelfs.base.background import Ready
 from keelfs.base.console import say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.logs import configure_logs
+from keelfs.base.log import configure_logs
 from keelfs.cli.commands.connection import AdminOption, ServerArgument
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings

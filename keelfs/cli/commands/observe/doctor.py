@@ -14,7 +14,8 @@ from keelfs.admin.doctor.bundle import CONTAINS
 from keelfs.admin.doctor.checks import CHECKS
 from keelfs.admin.doctor.examination import examine
 from keelfs.admin.doctor.probes.limits import in_child
-from keelfs.base.console import counted, emit_json, out, plain, say, show
+from keelfs.base.console import counted, emit_json, out, say, show
+from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.connection import AdminOption, JsonOption
 

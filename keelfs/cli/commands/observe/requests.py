@@ -20,7 +20,8 @@ import typer
 
 from keelfs.admin.mounting import live_statistics
 from keelfs.admin.mounting.time_profile import Usage, ranking, usage_of
-from keelfs.base.console import counted, duration_text, emit_json, plain, say, show, size_text
+from keelfs.base.console import counted, duration_text, emit_json, say, show, size_text
+from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.connection import JsonOption, grouped
 from keelfs.client.statistics.meter import GROUPS

@@ -11,10 +11,9 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
-import structlog
-
 from keelfs.base.console import size_text
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi.api import Api, Json
 from keelfs.csi.controller.builtin import secret_names
 from keelfs.csi.controller.builtin.objects import at, problem_of, set_problem
@@ -26,7 +25,7 @@ from keelfs.protos import admin_pb2
 _FULL: Final = 0.9
 _REASONS: Final = ("", "VolumeMissing", "VolumeNearlyFull")  # it replaces no other condition
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 async def check(api: Api, claims: Mapping[str, Json], volumes: Mapping[str, Json]) -> None:

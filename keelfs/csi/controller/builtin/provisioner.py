@@ -10,10 +10,10 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
-import structlog
 from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi import names
 from keelfs.csi.api import CLAIM, CONFIG_MAP, PERSISTENT_VOLUME, STORAGE_CLASS
 from keelfs.csi.controller.builtin import claims, secret_names
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 ATTEMPT: Final = f"{names.PREFIX}provisioning"  # the label of the ConfigMaps
 _UNCERTAIN: Final = (StatusCode.UNAVAILABLE, StatusCode.ABORTED, StatusCode.INTERNAL)
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class Provisioner:

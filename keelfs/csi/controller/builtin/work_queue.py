@@ -7,9 +7,8 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-import structlog
-
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.csi.api import Json
 from keelfs.csi.controller.builtin.objects import at
 
@@ -17,7 +16,7 @@ WORKERS: Final = 32
 _SHARE: Final = 8  # of one namespace, whose clones or dead servers must not hold up the others
 WAITS_S: Final = (1.0, 60.0)  # after a failure: the first and the longest
 
-_log = structlog.get_logger(__name__)
+_log = get_logger(__name__)
 
 
 class WorkQueue:
