@@ -180,7 +180,7 @@ async def _serve_parts(
     options = config.mount_options()
     if config.mounts:
         _require_outside(config, meta.settings)
-    parts = await start_data_path(config, meta, stack, os.fspath(config.mountpoint), read_only=options.read_only, worker=worker)
+    parts = await start_data_path(config, meta, stack, os.fspath(config.mountpoint), read_only=options.read_only, is_proven=worker is not None and worker.is_proven, write_log=None if worker is None else worker.journal.writes.file)
     store, data, room, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, room)

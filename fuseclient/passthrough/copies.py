@@ -137,6 +137,9 @@ class Copies:
             self.table[ino].note(is_warmed=True)
         return made
 
+    def is_filled(self, ino: int) -> bool:
+        return ino in self.table and self.table[ino].is_filled
+
     def evict(self, ino: int) -> None:
         """Remove a file's copy, unless it is in use."""
         if ino in self.table and ino not in self.in_use:

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
-from keelfs.fuseclient.passthrough.backing import KernelRegistrar
+from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
+from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
 from keelfs.fuseclient.passthrough.calls import PassthroughCalls
 from keelfs.fuseclient.passthrough.copies import Copies
 from keelfs.fuseclient.passthrough.copy import Parts
@@ -40,12 +41,18 @@ async def passing_through(
         yield
         return
     parts = Parts(files.known, files.io, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
-    registrar = KernelRegistrar(driver.fd) if worker is None else worker.registrar(driver.fd)
-    copies = files.copies = Copies(parts, directory, registrar, limits)
+    copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
     driver.call(PassthroughCalls(files, copies))
     await copies.start()
     yield
     files.has_lost |= not await copies.close()
+
+
+def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:
+    """Who registers backing files: the process that has mounted, if it offers that, or else this one."""
+    if worker is not None and (worker.directory / BROKER_SOCKET).is_socket():
+        return BrokerClient(worker.directory)
+    return KernelRegistrar(driver.fd)
 
 
 def _directory(records: Records, limits: Limits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:

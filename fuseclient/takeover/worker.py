@@ -20,8 +20,6 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
-from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
 from keelfs.fuseclient.takeover.client import RecordingClient, RecordingLeasingClient
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection
 from keelfs.fuseclient.takeover.driver import RecordingDriver
@@ -87,7 +85,7 @@ class Worker:
         `replace_holder` starts a holder with a descriptor; it is None with --attach. Raises ClientError."""
         self.is_proven = is_proven
         self._is_on_trial = is_on_trial
-        self._directory = directory
+        self.directory = directory
         self._channel = channel
         self._replace_holder = replace_holder
         self._source = f"{url.volume}/{os.fsdecode(url.subdir)}"
@@ -110,10 +108,6 @@ class Worker:
     def mounts(self) -> bool:
         """Whether this worker calls mount(2). The others must not access the mountpoint."""
         return self._connection is None
-
-    def registrar(self, fd: int) -> Registrar:
-        """Of backing files: the process that has mounted, if it offers that."""
-        return BrokerClient(self._directory) if (self._directory / BROKER_SOCKET).is_socket() else KernelRegistrar(fd)
 
     def has_acl(self, wanted: bool) -> bool:
         """Whether the kernel enforces ACLs."""
@@ -190,7 +184,7 @@ class Worker:
         mounted = await asyncio.to_thread(kernel_mount.mount, mountpoint, options)
         tell(self._channel, {"mounted": True}, mounted.fd)
         try:
-            connection = Connection(self._directory, mounted.fd)
+            connection = Connection(self.directory, mounted.fd)
             return connection, connection.answer_init(chosen, self._source, mounted.path, mounted.device)
         except BaseException:
             await asyncio.to_thread(mounted.unmount)

@@ -43,15 +43,16 @@ from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     import contextlib
+    from collections.abc import Callable
     from pathlib import Path
 
     from keelfs.client.data.keyring import Keyring
+    from keelfs.client.data.writer import WriteLog
     from keelfs.client.filesystem import FileSystem
     from keelfs.client.group.cache_group import CacheGroup
     from keelfs.client.group.settings import GroupSettings
     from keelfs.client.session.meta_client import MetaClient
     from keelfs.client.volume_url import VolumeUrl
-    from keelfs.fuseclient.takeover.worker import Worker
     from keelfs.objects.codec import Codec
     from keelfs.objects.key_source import KeySource
     from keelfs.objects.object_store import ObjectStore
@@ -103,20 +104,24 @@ async def start_data_path(
     place: str,
     *,
     read_only: bool,
-    worker: Worker | None = None,
+    is_proven: bool = False,
+    write_log: Callable[[int], WriteLog] | None = None,
 ) -> DataParts:
-    """Open the keys, the store, the cache and the group. `place` tells apart the members that share a cache directory."""
+    """Open the keys, the store, the cache and the group. `place` tells apart the members that share a cache directory.
+
+    For a takeover: `is_proven` says that an earlier process has served with the same settings, so this one waits neither for
+    the store nor for the group. `write_log` returns the log in which an inode's writes outlive the process."""
     keyring = await unlocked_keyring(meta, config.keys)
     holder = Holder(meta.cluster, meta.settings.uuid)
     prefix = meta.settings.objects(config.url.volume).prefix
-    if worker is not None and worker.is_proven:  # a takeover must not wait for the store
+    if is_proven:
         with store_errors("the volume's object store does not work"):
             store = VolumeStore(meta.settings, UrlSource(meta, time.monotonic))
     else:
         store = await open_store(meta, prefix, None if read_only else holder)
     stack.callback(store.close)
     room = QuotaReservation(meta)
-    data = await _data_path(config, meta, store, stack, room, keyring.codec, place, worker)
+    data = await _data_path(config, meta, store, stack, room, keyring.codec, place, is_proven, write_log)
     return DataParts(store, data, room, keyring)
 
 
@@ -226,7 +231,8 @@ async def _data_path(
     room: QuotaReservation,
     codec: Codec,
     place: str,
-    worker: Worker | None,
+    is_proven: bool,
+    write_log: Callable[[int], WriteLog] | None,
 ) -> StoreDataPath:
     try:
         settings = DataSettings(
@@ -244,8 +250,7 @@ async def _data_path(
     if config.has_cache(meta.settings):
         cache = open_cache(config.cache_dir, config.cache_bytes, meta)
         stack.callback(cache.close)
-    group = await _join_group(config, meta, store, settings, cache, stack, place, worker)
-    write_log = None if worker is None else worker.journal.writes.file
+    group = await _join_group(config, meta, store, settings, cache, stack, place, is_proven)
     data = StoreDataPath(
         store,
         MetaSliceService(meta, room),
@@ -269,7 +274,7 @@ async def _join_group(
     cache: BlockCache | None,
     stack: contextlib.AsyncExitStack,
     place: str,
-    worker: Worker | None,
+    is_proven: bool,
 ) -> CacheGroup | None:
     if config.group is None:
         return None
@@ -280,7 +285,7 @@ async def _join_group(
     group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
     stack.push_async_callback(group.close)
     group.peers.connect_ahead()
-    if worker is not None and worker.is_proven:
+    if is_proven:
         group.start_behind()
     else:
         await group.start()

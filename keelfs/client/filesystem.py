@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from keelfs.client.operations import Caller, KernelCache
     from keelfs.client.session.meta_api import MetaApi
     from keelfs.client.session.terms import Terms
-    from keelfs.fuseclient.passthrough.copies import Copies
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,11 +89,19 @@ class VirtualXattrs(Protocol):
     def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
 
 
+class LocalCopies(Protocol):
+    """The copies of whole files that a mount with passthrough keeps, as warm-up uses them."""
+
+    def is_filled(self, ino: int) -> bool: ...
+    def warm(self, ino: int) -> Awaitable[bool]: ...
+    def evict(self, ino: int) -> None: ...
+
+
 class FileSystem:
     """Implements Operations. Create it on the event loop that makes all calls. `room`: the quota that data commits draw on."""
 
     has_lost = False
-    copies: Copies | None = None  # with passthrough
+    copies: LocalCopies | None = None  # with passthrough
     virtual: VirtualXattrs | None = None  # with warm-up
 
     def __init__(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Awaitable, Iterator, Sequence
 
-    from keelfs.client.files.quota_reservation import QuotaReservation
     from keelfs.client.session.meta_client import MetaClient
     from keelfs.objects.slices import NewSlice
 
@@ -30,10 +29,19 @@ COMMIT_SLICES_MAX: Final = 1024
 COMMIT_BYTES_MAX: Final = 64 << 10
 
 
+class Reservation(Protocol):
+    """The quota that a mount has reserved (files/quota_reservation.py), as commits use it."""
+
+    limited: bool
+
+    def leaves(self, ino: int, length: int) -> tuple[int, int]: ...
+    def came_back(self, ino: int, length: int, number: int, room: int) -> None: ...
+
+
 class MetaSliceService:
     """Errors are FsError. `room`: the quota reservation that commits draw on if there are limits."""
 
-    def __init__(self, client: MetaClient, room: QuotaReservation | None = None) -> None:
+    def __init__(self, client: MetaClient, room: Reservation | None = None) -> None:
         self._client = client
         self._room = room
 
@@ -185,7 +193,7 @@ class MetaSliceService:
 
 
 async def _covered(
-    sent: asyncio.Future[pb.Response], cover: QuotaReservation, ino: int, length: int, pool: int, room: int
+    sent: asyncio.Future[pb.Response], cover: Reservation, ino: int, length: int, pool: int, room: int
 ) -> pb.Response:
     """Wait for the answer to a commit. If it failed, the file gets its room back."""
     try:

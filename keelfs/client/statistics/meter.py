@@ -25,7 +25,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from keelfs.client.attr import Attr
 from keelfs.client.statistics.processes import Process, Processes
-from keelfs.fuseclient.kernel.protocol import ROOT_ID
 from keelfs.objects.durations import Waits, messages
 from keelfs.protos import report_pb2
 from keelfs.protos.latency import MOUNT_OPERATIONS, Durations
@@ -33,6 +32,7 @@ from keelfs.protos.latency import MOUNT_OPERATIONS, Durations
 SLOW_S: Final = 0.005
 SAMPLES_MAX: Final = 20_000  # about 7 MB
 _GAP_MAX: Final = 256
+_KERNEL_ROOT: Final = 1  # the number by which the kernel's requests name the mount's root
 #: `Sample.errno` of a request that has no answer yet.
 WAITING: Final = -1
 
@@ -180,7 +180,7 @@ class RequestMeter:
             ino,
             name,
             attr.ino if name and isinstance(attr, Attr) else 0,
-            (self._root if request.newdir == ROOT_ID else request.newdir, request.newname) if kind == "rename" else None,
+            (self._root if request.newdir == _KERNEL_ROOT else request.newdir, request.newname) if kind == "rename" else None,
             request.size if kind in ("read", "write") else 0,
         )
 

@@ -47,8 +47,8 @@ class _Requests:
         if (checking := self._files.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking
         answer, copies = await self._act(action, ino, offset), self._files.copies
-        if action is Action.CHECK and not offset and copies is not None and ino in copies.table:
-            answer = answer._replace(copies=int(copies.table[ino].is_filled))
+        if action is Action.CHECK and not offset and copies is not None:
+            answer = answer._replace(copies=int(copies.is_filled(ino)))
         return answer.encode()
 
     async def _act(self, action: Action, ino: int, offset: int) -> Answer:
