@@ -122,7 +122,7 @@ def no_quotas() -> None:
 def numbers_again() -> None:
     """The number of the youngest file is given once more when that file is gone."""
     from keelfs.core import keys
-    from keelfs.core.inode import inode_creation
+    from keelfs.core.tree import inode_creation
 
     original = inode_creation.counter
 

@@ -65,9 +65,9 @@ from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos.latency import Durations
-from keelfs.raft.consensus.membership import Member
 from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.membership import Member
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from keelfs.raft.answers import Done
-    from keelfs.raft.consensus.membership import Member, Membership
+    from keelfs.raft.membership import Member, Membership
 
 #: See StateMachine.apply.
 UNFINISHED: Final = object()

@@ -38,7 +38,6 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 from keelfs.base.log import get_logger
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus, StateMachine
-from keelfs.raft.consensus.membership import Member, Membership
 from keelfs.raft.consensus.messages import ImageMeta, Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
@@ -52,6 +51,7 @@ from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import DATA, MARKER, NOOP, PAYLOAD_MAX, Entry
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
+from keelfs.raft.membership import Member, Membership
 from keelfs.raft.offline import quarantine
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import HelloState, PeerTransport

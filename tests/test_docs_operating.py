@@ -34,9 +34,9 @@ from keelfs.metaserver.settings import fill
 from keelfs.objects import garbage
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos.attr_layout import ATTR_BYTES
-from keelfs.raft.consensus.membership import Member, initial
 from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.membership import Member, initial
 from keelfs.tls.certificates import make_ca
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
 

@@ -13,9 +13,9 @@ from keelfs.core import codec, keys
 from keelfs.core.data.extents import EXTENT_CHARGE
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.inode import acl
+from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
 from keelfs.core.ops.repack import CHUNKS_MAX
-from keelfs.core.space.usage import bytes_of
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 

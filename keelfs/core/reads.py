@@ -17,16 +17,16 @@ from keelfs.core.data import extents
 from keelfs.core.data.slices import ChunkRun, chunk_runs, further_owners
 from keelfs.core.entry import ROOT, Cred
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import acl, acl_change, acl_store, xattrs
+from keelfs.core.inode import acl, acl_store, usage, xattrs
 from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
 from keelfs.core.model import CHUNK_BYTES, NAME_MAX, ZEROS, Dentry, Extent, Ino, Inode, Session, Settings, Usage, Volume
-from keelfs.core.space import quotas, usage
-from keelfs.core.tree import directory, inode_paths, trash
+from keelfs.core.naming import DOTS, MAKE, require_name, require_volume_name
+from keelfs.core.space import quotas
+from keelfs.core.tree import acl_change, directory, inode_paths, trash
 from keelfs.core.tree.directory import find_existing
-from keelfs.core.tree.naming import DOTS, MAKE, require_name, require_volume_name
 from keelfs.core.txn import ReadTxn
 
 _ACCMODE: Final = (READ, WRITE, READ | WRITE, READ | WRITE)

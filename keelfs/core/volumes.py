@@ -18,8 +18,8 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.data import extents, slice_uses
 from keelfs.core.errors import CorruptState
-from keelfs.core.inode import inode_creation
 from keelfs.core.space import budgets
+from keelfs.core.tree import inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Concerns every cluster that has any part of the state.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from keelfs.core.cluster.chain import DELETED
+from keelfs.core.chain import DELETED
 from keelfs.core.txn import WriteTxn
 
 _ABSENT: Final = b"absent"  # compared by identity

@@ -21,9 +21,9 @@ from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
 from keelfs.core.ops import repack
-from keelfs.core.space.usage import charged_attributes
 from keelfs.protos import meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
 from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES

@@ -21,13 +21,12 @@ from keelfs.core.access.grant import Grant, Mode, components
 from keelfs.core.context import gone
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
+from keelfs.core.inode.ancestors import REACH
 from keelfs.core.inode.inode_flags import APPEND, require_free
 from keelfs.core.inode.permission import EXEC, READ, WRITE
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, Inode
-from keelfs.core.tree import directory
-from keelfs.core.tree.ancestors import REACH
+from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.access.subtree import Subtree

@@ -16,9 +16,10 @@ from keelfs.core.access.grant import Grant
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import find
+from keelfs.core.inode import ancestors
 from keelfs.core.inode.permission import EXEC, allowed
 from keelfs.core.model import Inode
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 #: More than one walk reads.

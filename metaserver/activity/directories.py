@@ -17,8 +17,8 @@ from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode.usage import UNIT
 from keelfs.core.space import quotas
-from keelfs.core.space.usage import UNIT
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.sampler import Sampler
 

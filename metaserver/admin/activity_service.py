@@ -14,7 +14,7 @@ from keelfs.core import reads
 from keelfs.core.access.grant import Role
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.space.usage import ledger
+from keelfs.core.inode.usage import ledger
 from keelfs.metaserver.activity import directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER

@@ -1,6 +1,6 @@
 """The administrative calls about the cluster: members, leadership, digests, backups.
 
-The rules for changes are enforced below (raft/consensus/membership.py, ClusterControl); this module makes the requests and
+The rules for changes are enforced below (raft/membership.py, ClusterControl); this module makes the requests and
 reports the results. A single node has no members to change, but its digest and state image are the same as in a cluster created
 from it.
 """
@@ -23,8 +23,8 @@ from keelfs.core.cluster import formats
 from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
 from keelfs.metaserver.errors import AdminError
 from keelfs.protos import admin_pb2
+from keelfs.raft import membership
 from keelfs.raft.api import PeerProgress
-from keelfs.raft.consensus import membership
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.leader.leadership import Leadership
     from keelfs.raft.api import ClusterControl
-    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.membership import Membership
 
 _log = get_logger(__name__)
 

@@ -18,10 +18,10 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.codec import KeptAccount
 from keelfs.core.errors import FsError
+from keelfs.core.inode.usage import cost_of
 from keelfs.core.model import Limits, Volume
 from keelfs.core.space import budgets, quotas
 from keelfs.core.space.accounts import DEFAULT_ID
-from keelfs.core.space.usage import cost_of
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths

@@ -17,8 +17,8 @@ from keelfs.base.paced import paced
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import formats, succession
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.space import budgets, quotas
+from keelfs.core.tree import inode_creation
 from keelfs.metaserver.data.store_watch import lost_text
 from keelfs.metaserver.replica import backup_state
 from keelfs.metaserver.settings import store_lost

@@ -16,10 +16,10 @@ from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.entry import Item, Result
 from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Ino, Usage
 from keelfs.core.ops.set_quota import OWNERS
 from keelfs.core.space import budgets
-from keelfs.core.space.usage import ledger
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 

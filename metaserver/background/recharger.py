@@ -13,8 +13,8 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.context import load_known
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import Ino
-from keelfs.core.space.usage import bytes_of
 from keelfs.core.tree import directory
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.raft.errors import ReplicationError

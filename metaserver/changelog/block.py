@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from keelfs.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
+from keelfs.core.chain import DIGEST_BYTES, NO_DIGEST
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.raft.errors import LogCorrupt
 

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.core import reads
 from keelfs.core.errors import FsError
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.inode import ancestors
+from keelfs.core.tree import directory
 
 if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn

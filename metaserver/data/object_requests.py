@@ -20,9 +20,9 @@ from keelfs.core.data import extents, slice_leases, slices
 from keelfs.core.data.slice_uses import Use
 from keelfs.core.entry import CompactChunk
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import contents
 from keelfs.core.model import CHUNK_BYTES, ZEROS
 from keelfs.core.ops import compact_chunk
+from keelfs.core.tree import contents
 from keelfs.metaserver import buckets, settings
 from keelfs.metaserver.buckets import Block
 from keelfs.metaserver.data import readable

@@ -20,7 +20,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import succession
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import inode_creation
+from keelfs.core.tree import inode_creation
 from keelfs.metaserver.settings import store_lost
 from keelfs.raft.errors import ReplicationError
 

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.store.checkpointer import Checkpointer
     from keelfs.metaserver.store.layered import LayeredStore
     from keelfs.metaserver.store.view import View
-    from keelfs.raft.consensus.membership import Member
+    from keelfs.raft.membership import Member
 
 _log = get_logger(__name__)
 

@@ -26,8 +26,8 @@ from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.streams import STARTING, STOPPING, Ending
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.api import ClusterControl
-from keelfs.raft.consensus.membership import Member
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
+from keelfs.raft.membership import Member
 
 _log = get_logger(__name__)
 

@@ -23,11 +23,11 @@ from typing import Any, Final, NamedTuple
 from keelfs.core import footprint, machine, reads
 from keelfs.core.entry import RENAME_EXCHANGE, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import inode_creation
+from keelfs.core.inode import ancestors
 from keelfs.core.model import NAME_MAX, Inode, Volume
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.conflicts import Conflicts

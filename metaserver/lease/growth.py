@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.core import footprint, keys, machine, reads
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode.usage import bytes_of, ledger
 from keelfs.core.model import FILE_SIZE_MAX
 from keelfs.core.ops import copy_range
 from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
-from keelfs.core.space.usage import bytes_of, ledger
 from keelfs.metaserver.lease.headroom import adjust
 from keelfs.metaserver.lease.table import EVERYTHING
 

@@ -15,8 +15,9 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import find
+from keelfs.core.inode import ancestors
 from keelfs.core.model import NAME_MAX
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 #: An entry ends when its walks take this long.

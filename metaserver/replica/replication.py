@@ -14,12 +14,12 @@ from keelfs.core.cluster import formats
 from keelfs.metaserver.admin.cluster_admin import SavedImage
 from keelfs.metaserver.config import EXIT_CONFIG, EXIT_CORRUPT, ServerError
 from keelfs.raft.api import ClusterControl, Replicator
-from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, write
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.matching import SINGLE_TERM
+from keelfs.raft.membership import Membership
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.core import entry as ops
 from keelfs.core.errors import FsError
+from keelfs.core.inode.usage import UNIT
 from keelfs.core.reads import statfs
-from keelfs.core.space.usage import UNIT
 from keelfs.protos.meta_pb2 import DeletesWaiting, Notification
 
 if TYPE_CHECKING:

@@ -27,9 +27,9 @@ from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
+from keelfs.core.inode.usage import UNIT, charged
 from keelfs.core.model import Inode
 from keelfs.core.space import quotas
-from keelfs.core.space.usage import UNIT, charged
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from keelfs.metaserver.access.caller import Caller
     from keelfs.metaserver.config import ServerConfig
-    from keelfs.raft.consensus.membership import Member
+    from keelfs.raft.membership import Member
 
 _log = get_logger(__name__)
 

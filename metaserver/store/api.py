@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Protocol
 
-from keelfs.core.cluster.chain import DIGEST_BYTES
+from keelfs.core.chain import DIGEST_BYTES
 from keelfs.core.txn import WriteTxn
 
 if TYPE_CHECKING:

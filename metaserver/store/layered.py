@@ -23,7 +23,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from keelfs.core.cluster.chain import fold
+from keelfs.core.chain import fold
 from keelfs.core.write_buffer import merge
 from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Incoming, check_applied, check_digest
 from keelfs.metaserver.store.incoming import IncomingFile

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 
-from keelfs.core.cluster.chain import DELETED, NO_DIGEST, fold
+from keelfs.core.chain import DELETED, NO_DIGEST, fold
 from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Incoming, Pair, check_applied, check_digest, check_key
 from keelfs.metaserver.store.errors import StoreClosed
 from keelfs.metaserver.store.view import View

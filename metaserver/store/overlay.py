@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final
 
-from keelfs.core.cluster.chain import DELETED
+from keelfs.core.chain import DELETED
 from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_key
 from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest
 

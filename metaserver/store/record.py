@@ -11,7 +11,7 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.core.cluster.chain import DIGEST_BYTES, NO_DIGEST
+from keelfs.core.chain import DIGEST_BYTES, NO_DIGEST
 from keelfs.metaserver.store.api import RESERVED_BYTE
 from keelfs.metaserver.store.errors import StoreCorrupt, StoreVersion
 

@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.consensus.timing import Timing
     from keelfs.raft.log.raft_log import RaftLog
     from keelfs.raft.log.record import Entry
+    from keelfs.raft.membership import Membership
 
 NEVER = float("inf")
 

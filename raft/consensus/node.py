@@ -19,7 +19,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVarTuple
 
 from keelfs.base.log import get_logger
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.agreement import Agreement
 from keelfs.raft.consensus.catch_up import CatchUp
 from keelfs.raft.consensus.elections import NEVER
@@ -54,10 +54,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from keelfs.raft.consensus.elections import NodeEvents
-    from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.consensus.progress import Progress
     from keelfs.raft.log.raft_log import RaftLog
+    from keelfs.raft.membership import Membership
 
 log = get_logger(__name__)
 Ts = TypeVarTuple("Ts")

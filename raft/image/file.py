@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final
 
 import google_crc32c
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import ImageMeta
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
@@ -37,8 +37,8 @@ from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.log.disk import Disk
+    from keelfs.raft.membership import Membership
 
 CHUNK_MAX: Final = 1 << 20
 PIECE_MAX: Final = 1 << 20  # the largest piece received at a time

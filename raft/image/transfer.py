@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
     from keelfs.raft.api import StateMachine
-    from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import ImageMeta
     from keelfs.raft.log.disk import Disk
     from keelfs.raft.log.identity import Identity
+    from keelfs.raft.membership import Membership
 
 log = get_logger(__name__)
 

@@ -24,8 +24,7 @@ from typing import overload
 from pysyncobj.journal import Journal as PySyncObjJournal
 
 from keelfs.base.log import get_logger
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Membership
+from keelfs.raft import membership as members
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.base import Base, BaseFile, Installation
 from keelfs.raft.log.disk import Disk, RealDisk
@@ -38,6 +37,7 @@ from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.tail import Tail
 from keelfs.raft.log.terms import Terms
 from keelfs.raft.log.wal import Wal, WalOptions
+from keelfs.raft.membership import Membership
 
 WAL_NAME = "wal"
 #: The first byte of pysyncobj's commands; 4 is ours. Its version command (3) is not used here.

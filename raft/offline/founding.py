@@ -18,8 +18,7 @@ import os
 import uuid
 from collections.abc import Callable
 
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft import membership as members
 from keelfs.raft.errors import Refused
 from keelfs.raft.log import identity as identities
 from keelfs.raft.log.base import Base, BaseFile
@@ -31,6 +30,7 @@ from keelfs.raft.log.raft_log import WAL_NAME
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.wal import Wal, WalOptions
+from keelfs.raft.membership import Member, Membership
 
 STATE_NAME = "state"  # the state machine's directory
 

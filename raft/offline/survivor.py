@@ -21,8 +21,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Membership
+from keelfs.raft import membership as members
 from keelfs.raft.errors import Refused
 from keelfs.raft.log import identity as identities
 from keelfs.raft.log.atomic_file import replace as replace_file
@@ -30,6 +29,7 @@ from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
+from keelfs.raft.membership import Membership
 from keelfs.raft.offline import quarantine
 
 

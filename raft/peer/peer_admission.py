@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.membership import Membership
 from keelfs.raft.peer.peer_book import Memory, PeerBook
 from keelfs.raft.peer.peer_wire import PROTOCOL, Hello, Refusal
 

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
-    from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.log.identity import Identity
+    from keelfs.raft.membership import Membership
     from keelfs.raft.peer.peer_book import PeerBook
 
 log = get_logger(__name__)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.core.chain import NO_DIGEST
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.page_walk import PageFile, check_pages
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from keelfs.core.cluster.chain import DELETED, NO_DIGEST, fold
+from keelfs.core.chain import DELETED, NO_DIGEST, fold
 from keelfs.metaserver.store.errors import StoreCorrupt
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore

@@ -14,7 +14,7 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.core.chain import NO_DIGEST
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull, StoreMissing, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from keelfs.core.cluster.chain import NO_DIGEST
+from keelfs.core.chain import NO_DIGEST
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreFull
 from keelfs.metaserver.store.incoming import IncomingFile

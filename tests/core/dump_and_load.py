@@ -12,11 +12,11 @@ from core_world import DictTxn
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
 from keelfs.core.data import extents
-from keelfs.core.inode import acl, acl_change, xattrs
+from keelfs.core.inode import acl, xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
 from keelfs.core.model import ORIGIN_SHIFT, ZEROS, Inode, Volume
 from keelfs.core.space import quotas
-from keelfs.core.tree import trash
+from keelfs.core.tree import acl_change, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica import log_format, tree_dump
 from keelfs.protos import dump_frames

@@ -14,10 +14,11 @@ from staged_clone import StagedClone
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.entry import ROOT, Item
+from keelfs.core.inode import ancestors
 from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, NAMES_MAX, Ino, Limits
 from keelfs.core.repair import plan, steps
 from keelfs.core.space import quotas
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.tree import directory
 
 #: Reads of one operation: a few for each directory that a walk may reach.
 READS_MAX = 4 * (ancestors.REACH + DEPTH_MAX)

@@ -21,11 +21,11 @@ from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
 from keelfs.core.data import extents, ranges
 from keelfs.core.entry import ROOT
-from keelfs.core.inode import inode_removal
+from keelfs.core.inode import usage
 from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent, Ino
 from keelfs.core.ops import compact_chunk
 from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
-from keelfs.core.space import usage
+from keelfs.core.tree import inode_removal
 from keelfs.metaserver.replica import tree_dump
 
 UNIT = 2 << 20

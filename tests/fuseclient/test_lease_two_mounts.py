@@ -23,7 +23,7 @@ from keelfs.client.lease import demand, local_state
 from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from keelfs.client.session.meta_api import RECONNECTED
 from keelfs.core import footprint, reads
-from keelfs.core.inode import inode_creation
+from keelfs.core.tree import inode_creation
 from keelfs.metaserver.lease import headroom as room
 from keelfs.metaserver.session.streams import MOVED
 from keelfs.protos import meta_pb2 as pb

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 
 from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
-from keelfs.raft.consensus import membership
-from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft import membership
 from keelfs.raft.errors import Refused
+from keelfs.raft.membership import Member, Membership
 
 CLUSTER = "11111111-1111-1111-1111-111111111111"
 

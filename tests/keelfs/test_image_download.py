@@ -10,9 +10,9 @@ import pytest
 from keelfs.admin.node.image_download import Saved, download, inspect
 from keelfs.base.errors import ClientError
 from keelfs.protos.admin_pb2 import ImagePiece
-from keelfs.raft.consensus.membership import Member, initial
 from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.membership import Member, initial
 
 UUID = "00000000-0000-0000-0000-000000000001"
 

@@ -12,12 +12,12 @@ from keelfs.admin.node.node_settings import complete
 from keelfs.base.errors import ClientError
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.raft.consensus.membership import Membership, encode, initial
 from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MEMBERSHIP, Entry
+from keelfs.raft.membership import Membership, encode, initial
 from keelfs.raft.offline import quarantine
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles

@@ -13,9 +13,9 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import ROOT
 from keelfs.metaserver.store import state_stream
 from keelfs.protos.admin_pb2 import ImagePiece
-from keelfs.raft.consensus.membership import Member, initial
 from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.membership import Member, initial
 from tests.core.core_world import World
 
 UUID = "00000000-0000-0000-0000-000000000001"

@@ -15,12 +15,12 @@ from types import SimpleNamespace
 from stream_peer import Harness, serving
 
 from keelfs.metaserver.replica.replication import Replication
+from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import PeerProgress, ReplicatorStatus
-from keelfs.raft.consensus import membership
-from keelfs.raft.consensus.membership import Member, Membership
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
 from keelfs.raft.log.syncer import SyncCounters
+from keelfs.raft.membership import Member, Membership
 
 CLUSTER_ID = "c0000000-0000-0000-0000-000000000000"
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from keelfs.core import codec, keys
+from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
-from keelfs.core.cluster.chain import NO_DIGEST
 from keelfs.metaserver.replica.applier import CAPTURES_MAX, Applier, Proposal
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.api import Store

@@ -11,8 +11,9 @@ from instant_log import Bench
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.access.grant import Grant, Role
+from keelfs.core.inode import ancestors
 from keelfs.core.space import quotas
-from keelfs.core.tree import ancestors, tree_removal
+from keelfs.core.tree import tree_removal
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.lease.headroom import LeaseRoom

@@ -11,8 +11,8 @@ import pytest
 
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, machine, quarantine, reads
+from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import mirror
-from keelfs.core.cluster.chain import NO_DIGEST
 from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.repair import plan, steps

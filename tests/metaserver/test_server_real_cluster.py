@@ -18,9 +18,9 @@ from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.server import Server
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, admin_pb2_grpc, meta_pb2
-from keelfs.raft.consensus.membership import Member
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
+from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles

@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from keelfs.admin.node.embedded import free_ports
+from keelfs.raft import membership as members
 from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Member
 from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 from keelfs.raft.log.disk import RealDisk
@@ -22,6 +21,7 @@ from keelfs.raft.log.identity import load_identity, load_or_create
 from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.wal import WalOptions
+from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 
 #: Small files, and nothing kept beyond what the state lacks, so that state images happen.

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 from faulty_disk import FaultyDisk
 from raft_log_harness import member, opened
 
-from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.consensus.messages import Append, AppendReply, ImageMeta, Message, PreVote, PreVoteReply, Vote, VoteReply
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
@@ -25,6 +24,7 @@ from keelfs.raft.log.base import Base
 from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.record import DATA, Entry
 from keelfs.raft.log.wal import WalOptions
+from keelfs.raft.membership import Membership
 
 M = TypeVar("M")
 TIMING = Timing()

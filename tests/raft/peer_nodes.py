@@ -18,10 +18,10 @@ import pytest
 import uvloop
 from faulty_disk import FaultyDisk
 
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.log.identity import Identity
+from keelfs.raft.membership import Member, Membership
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits
 from keelfs.raft.peer.peer_dialer import DialTiming

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Member, Membership
+from keelfs.raft import membership as members
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
+from keelfs.raft.membership import Member, Membership
 
 DIRECTORY = "/node"
 IDENTITY = Identity(str(uuid.UUID(int=1)), str(uuid.UUID(int=2)))

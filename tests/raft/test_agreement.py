@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from node_harness import Lab, digest, leading
 from raft_log_harness import member
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, Verdict
 from keelfs.raft.consensus.messages import AppendReply, Diverged
 from keelfs.raft.errors import Diverged as DivergedError

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from cluster_in_process import TIMING, Cluster, Node, until
 
+from keelfs.raft import membership as members
 from keelfs.raft.cluster import ClusterReplicator
-from keelfs.raft.consensus import membership as members
 from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, Stopped
 from keelfs.raft.image.file import ImageReader

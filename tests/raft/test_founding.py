@@ -10,11 +10,11 @@ import pytest
 from faulty_disk import FaultyDisk, InlineHousekeeper
 from raft_log_harness import DIRECTORY, OPTIONS, WAL, add, change, contents, entry, fill, member, opened, power_losses
 
-from keelfs.raft.consensus.membership import Member, Membership, initial
 from keelfs.raft.errors import LogCorrupt, Refused
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import Identity, create, load_identity, load_or_create
 from keelfs.raft.log.wal import Wal
+from keelfs.raft.membership import Member, Membership, initial
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 
 CLUSTER = str(uuid.UUID(int=5))

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
 
-from keelfs.raft.consensus.membership import Member, Membership
 from keelfs.raft.consensus.messages import ImageMeta
 from keelfs.raft.image.file import (
     CHUNK_MAX,
@@ -27,6 +26,7 @@ from keelfs.raft.image.file import (
     write,
 )
 from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.membership import Member, Membership
 
 MEMBERS = tuple(
     Member(f"n{n}", f"00000000-0000-4000-8000-00000000000{n}", f"10.0.0.{n}:1", f"10.0.0.{n}:2", f"10.0.0.{n}:3", n < 3)

@@ -1,4 +1,4 @@
-"""Members: the value and its four changes (raft/consensus/membership.py), and one node that makes them (thesis 4)."""
+"""Members: the value and its four changes (raft/membership.py), and one node that makes them (thesis 4)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from node_harness import Lab, following, leading, seats
 from raft_log_harness import change, member
 
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import MEMBERS_MAX, Member, Membership
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply, TimeoutNow
 from keelfs.raft.consensus.timing import Flow
 from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
 from keelfs.raft.log.record import MEMBERSHIP
+from keelfs.raft.membership import MEMBERS_MAX, Member, Membership
 
 # -- the value -------------------------------------------------------------------------------------------------------------
 

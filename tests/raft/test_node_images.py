@@ -12,7 +12,7 @@ from faulty_disk import Fault
 from node_harness import TIMING, Lab, item, seats
 from raft_log_harness import OPTIONS
 
-from keelfs.raft.consensus import membership
+from keelfs.raft import membership
 from keelfs.raft.consensus.messages import Append, AppendReply, ImageMeta, ImageOffer, ImagePiece, ImagePull
 from keelfs.raft.consensus.timing import Flow
 from keelfs.raft.consensus.upstream import FOLLOWER

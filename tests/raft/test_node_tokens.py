@@ -13,7 +13,7 @@ from faulty_disk import Fault
 from node_harness import Lab, item, seats
 from raft_log_harness import member
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,

@@ -29,7 +29,7 @@ from peer_nodes import (
 )
 
 from keelfs.raft.consensus import messages as m
-from keelfs.raft.consensus.membership import Membership
+from keelfs.raft.membership import Membership
 from keelfs.raft.peer import peer_wire as wire
 from keelfs.raft.peer.peer_admission import Reason, belongs
 from keelfs.raft.peer.peer_transport import HelloState

@@ -20,7 +20,7 @@ from pysyncobj import SyncObj
 from pysyncobj.journal import Journal as UpstreamJournal
 from pysyncobj.transport import Transport
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.private import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table

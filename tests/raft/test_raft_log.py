@@ -27,7 +27,6 @@ from raft_log_harness import (
     power_losses,
 )
 
-from keelfs.raft.consensus.membership import Membership, encode
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.base import BaseFile
 from keelfs.raft.log.identity import create
@@ -35,6 +34,7 @@ from keelfs.raft.log.raft_log import _COMMAND_OF_KIND, RaftLog
 from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.wal import Wal
+from keelfs.raft.membership import Membership, encode
 
 
 def with_term(disk: FaultyDisk, term: int = 1) -> RaftLog:

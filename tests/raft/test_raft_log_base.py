@@ -13,10 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from raft_log_harness import DIRECTORY, membership
 
-from keelfs.raft.consensus.membership import ADDRESS_MAX, MEMBERS_MAX, Member, Membership
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.base import FILE_NAME, Base, BaseFile, Installation
 from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.membership import ADDRESS_MAX, MEMBERS_MAX, Member, Membership
 
 PATH = f"{DIRECTORY}/{FILE_NAME}"
 INDEXES = st.integers(0, 2**63)

@@ -23,14 +23,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from raft_log_harness import OPTIONS as USUAL
 from raft_log_harness import change, entry, membership, opened
 
-from keelfs.raft.consensus import membership as members
-from keelfs.raft.consensus.membership import Membership
+from keelfs.raft import membership as members
 from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.base import Installation
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MEMBERSHIP, NOOP, Entry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
+from keelfs.raft.membership import Membership
 
 NAMES = ("n1", "n2", "n3")
 NOBODY = Membership()

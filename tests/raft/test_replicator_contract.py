@@ -13,13 +13,13 @@ import pytest
 
 from keelfs.raft.api import Replicator, StateMachine
 from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
-from keelfs.raft.consensus.membership import Member
 from keelfs.raft.errors import NotLeader, Refused, Stopped
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_or_create
 from keelfs.raft.log.record import PAYLOAD_MAX
 from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy
+from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster
 
 Make = Callable[[Path, StateMachine], Replicator]

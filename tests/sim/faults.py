@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from tests.raft.faulty_disk import Fault
 from tests.sim.cluster import Cluster
 from tests.sim.network import Weather

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import Entry
+from keelfs.raft.membership import Membership
 from tests.sim.kv import Command, Value
 from tests.sim.world import Violation
 

@@ -13,7 +13,7 @@ import struct
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, cast
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply
 from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
@@ -31,9 +31,9 @@ from tests.sim.world import Violation
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from keelfs.raft.consensus.membership import Membership
     from keelfs.raft.consensus.messages import Message
     from keelfs.raft.log.record import Entry
+    from keelfs.raft.membership import Membership
     from tests.sim.seat import Seat
 
 TICK_MAX_S = 0.5  # a timer never sleeps longer, whatever the clock says

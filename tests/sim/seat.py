@@ -9,11 +9,11 @@ from __future__ import annotations
 import uuid
 from dataclasses import dataclass, field
 
-from keelfs.raft.consensus.membership import Member, Membership
 from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import LogCorrupt, ReplicationError
 from keelfs.raft.log.base import Base, BaseFile
 from keelfs.raft.log.reserve import Reserve
+from keelfs.raft.membership import Member, Membership
 from keelfs.raft.offline.founding import join_cluster
 from tests.raft.faulty_disk import PowerLoss
 from tests.sim.disk import SimDisk

@@ -17,7 +17,7 @@ from tests.sim.kv import Command, Machine, Op, Value
 from tests.sim.world import Violation
 
 if TYPE_CHECKING:
-    from keelfs.raft.consensus.membership import Membership
+    from keelfs.raft.membership import Membership
     from tests.sim.laws import Laws
     from tests.sim.network import Network
     from tests.sim.world import World

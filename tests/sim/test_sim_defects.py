@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply, ImagePiece, Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.upstream import LEADER

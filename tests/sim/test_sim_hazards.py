@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.raft.consensus import membership as members
+from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply, ImagePiece, Message
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import Entry
+from keelfs.raft.membership import Membership
 from tests.sim.laws import Laws
 
 

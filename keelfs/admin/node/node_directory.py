@@ -33,7 +33,6 @@ from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreMissing
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.raft.consensus.membership import Membership
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError
 from keelfs.raft.image.file import ImageDamaged, ImageHeader, ImageReader
 from keelfs.raft.local import LocalReplicator
@@ -45,6 +44,7 @@ from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.log.reserve import FILE_NAME as RESERVE_NAME
+from keelfs.raft.membership import Membership
 from keelfs.raft.offline import survivor
 from keelfs.raft.offline.founding import STATE_NAME, found_cluster, join_cluster
 from keelfs.raft.offline.survivor import Survivor

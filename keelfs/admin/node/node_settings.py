@@ -24,11 +24,11 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import Address, parse_address
-from keelfs.raft.consensus import membership
-from keelfs.raft.consensus.membership import Member
+from keelfs.raft import membership
 from keelfs.raft.errors import Refused
 from keelfs.raft.log.atomic_file import load, replace
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.membership import Member
 from keelfs.tls.contexts import TlsFiles
 
 FILE_NAME: Final = "node.json"

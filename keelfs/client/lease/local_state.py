@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 from keelfs.client.lease.local_store import LocalStore
 from keelfs.core import codec, entry, keys
 from keelfs.core.context import Context, load_known
-from keelfs.core.inode import acl_store, inode_removal
+from keelfs.core.inode import acl_store
+from keelfs.core.inode.usage import Cost
 from keelfs.core.model import LEASED_LEVELS, Settings
 from keelfs.core.ops import (
     commit_slices,
@@ -35,8 +36,7 @@ from keelfs.core.ops import (
 )
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.space.budgets import Stage
-from keelfs.core.space.usage import Cost
-from keelfs.core.tree import directory
+from keelfs.core.tree import directory, inode_removal
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from keelfs.core.errors import FsError
 from keelfs.core.model import NAME_MAX
-from keelfs.core.tree.naming import DOTS, require_volume_name
+from keelfs.core.naming import DOTS, require_volume_name
 
 ALL_VOLUMES: Final = "*"
 #: Names of nodes have this prefix, so that a client can never pass for a node.

@@ -11,8 +11,9 @@ import enum
 from collections.abc import Sequence
 
 from keelfs.core import codec, keys
+from keelfs.core.inode import ancestors
 from keelfs.core.model import Inode
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 

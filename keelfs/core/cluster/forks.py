@@ -14,9 +14,9 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Result, SkipNumbers
 from keelfs.core.errors import CorruptState
-from keelfs.core.inode import inode_creation
 from keelfs.core.model import ORIGIN_SHIFT
 from keelfs.core.ops import session
+from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 #: More numbers than a cluster uses between two forks.

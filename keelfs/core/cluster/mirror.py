@@ -31,8 +31,8 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
+from keelfs.core.chain import DIGEST_BYTES, fold
 from keelfs.core.cluster import chosen, forks, succession
-from keelfs.core.cluster.chain import DIGEST_BYTES, fold
 from keelfs.core.cluster.chosen import Part
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorStore, Result, TurnMirror

@@ -23,8 +23,8 @@ from functools import lru_cache
 from typing import Final
 
 from keelfs.core import entry, keys
+from keelfs.core.chain import DIGEST_BYTES
 from keelfs.core.cluster import claims
-from keelfs.core.cluster.chain import DIGEST_BYTES
 from keelfs.core.context import Context
 from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState, FsError

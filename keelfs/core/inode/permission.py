@@ -11,10 +11,9 @@ from typing import Final
 
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_store
+from keelfs.core.inode import acl, acl_store, usage
 from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable
 from keelfs.core.model import Inode
-from keelfs.core.space import usage
 from keelfs.core.txn import ReadTxn
 
 READ: Final = 4

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount
+from keelfs.core.inode import usage
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.state import State, Violation
-from keelfs.core.space import usage
 
 
 def check(state: State) -> Iterator[Violation]:

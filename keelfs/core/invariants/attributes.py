@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAcl
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_change, acl_store, xattrs
+from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.model import SYMLINK_MAX, Inode
+from keelfs.core.tree import acl_change
 
 
 def check(state: State) -> Iterator[Violation]:

@@ -11,8 +11,8 @@ from bisect import bisect_left
 from typing import Final
 
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
+from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import Inode
-from keelfs.core.space.usage import bytes_of
 
 NOWHERE: Final = -1
 DIRECTORY: Final = 0o4

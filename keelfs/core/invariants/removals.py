@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
+from keelfs.core.inode.usage import cost_of
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.model import Inode, Usage
 from keelfs.core.space import budgets
 from keelfs.core.space.budgets import Budget, Stage
-from keelfs.core.space.usage import cost_of
 
 
 class Differences(NamedTuple):

@@ -17,10 +17,10 @@ from keelfs.core.codec import Load
 from keelfs.core.context import Context
 from keelfs.core.entry import BeginLoad, CreateVolume, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.model import ORIGINS_MAX
+from keelfs.core.naming import require_volume_name
 from keelfs.core.ops import create_volume
-from keelfs.core.tree.naming import require_volume_name
+from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 NODES_MAX: Final = 1 << 48

@@ -14,8 +14,8 @@ from keelfs.core.context import Context, load
 from keelfs.core.entry import Clone, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import DEPTH_MAX, LINK_MAX
+from keelfs.core.naming import MAKE
 from keelfs.core.tree import directory
-from keelfs.core.tree.naming import MAKE
 from keelfs.core.txn import WriteTxn
 
 

@@ -36,7 +36,6 @@ from keelfs.core.data.slice_uses import Use
 from keelfs.core.data.slices import chunk_at, put_chunk, release, share
 from keelfs.core.entry import CommitSlices, NewSlice, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import contents
 from keelfs.core.inode.inode_flags import require_mutable
 from keelfs.core.model import (
     CHUNK_BYTES,
@@ -51,6 +50,7 @@ from keelfs.core.model import (
     Inode,
     Settings,
 )
+from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _CHUNKS_MAX: Final = FILE_SIZE_MAX // CHUNK_BYTES

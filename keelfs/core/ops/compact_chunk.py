@@ -24,9 +24,9 @@ from keelfs.core.data.slice_uses import Use
 from keelfs.core.data.slices import chunk_at, put_chunk, release
 from keelfs.core.entry import CompactChunk, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import contents
 from keelfs.core.inode.inode_flags import require_mutable
 from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent
+from keelfs.core.tree import contents
 from keelfs.core.txn import WriteTxn
 
 #: Extents that one operation may replace or skip: some 10 ms of the server's time.

@@ -15,9 +15,9 @@ from keelfs.core.context import Context, load_for
 from keelfs.core.data import ranges
 from keelfs.core.entry import CopyRange, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import contents
 from keelfs.core.inode.inode_flags import require_mutable
 from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX
+from keelfs.core.tree import contents
 from keelfs.core.txn import WriteTxn
 
 BYTES_MAX: Final = ranges.STEP_RECORDS * CHUNK_BYTES

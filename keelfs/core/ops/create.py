@@ -10,11 +10,10 @@ from keelfs.core import keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Create, MkDir, MkNod, Result, SymLink, TmpFile
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.inode.permission import require_root
 from keelfs.core.model import SYMLINK_MAX, Dentry, Inode
-from keelfs.core.tree import directory
-from keelfs.core.tree.naming import MAKE, OPEN, require_name
+from keelfs.core.naming import MAKE, OPEN, require_name
+from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)

@@ -16,10 +16,9 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import CreateVolume, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, Ino, Settings, Volume
-from keelfs.core.tree import directory, trash
-from keelfs.core.tree.naming import require_volume_name
+from keelfs.core.naming import require_volume_name
+from keelfs.core.tree import directory, inode_creation, trash
 from keelfs.core.txn import WriteTxn
 
 SETTINGS_MAX: Final = 64 << 10

@@ -17,11 +17,10 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.entry import DestroyVolume, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_removal
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.drop_clone import drop
 from keelfs.core.ops.session import STEP_WORK, close
-from keelfs.core.tree import tree_removal
+from keelfs.core.tree import inode_removal, tree_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: A session is as much work as this many of its locks.

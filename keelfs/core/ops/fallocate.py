@@ -17,9 +17,9 @@ from keelfs.core.data import ranges
 from keelfs.core.data.ranges import Change
 from keelfs.core.entry import Fallocate, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import contents
 from keelfs.core.inode.inode_flags import require_free, require_mutable
 from keelfs.core.model import FILE_SIZE_MAX, Inode
+from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 KEEP_SIZE: Final = 1

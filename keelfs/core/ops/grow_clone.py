@@ -22,10 +22,10 @@ from keelfs.core.data.extents import Held
 from keelfs.core.data.slices import regain
 from keelfs.core.entry import ClonePiece, GrowClone, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_store, inode_creation, xattrs
+from keelfs.core.inode import acl, acl_store, xattrs
+from keelfs.core.inode.usage import Cost, bytes_of, cost_of
 from keelfs.core.model import FIRST_COOKIE, Ino, Inode
-from keelfs.core.space.usage import Cost, bytes_of, cost_of
-from keelfs.core.tree import directory
+from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NUMBERS_MAX: Final = 1 << 48

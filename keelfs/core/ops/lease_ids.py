@@ -14,8 +14,8 @@ from keelfs.core.context import Context
 from keelfs.core.data import slice_leases
 from keelfs.core.entry import LEASE_INODES, LEASE_SLICES, LeaseIds, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.model import ORIGIN_SHIFT
+from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 COUNT_MAX: Final = 1 << 20

@@ -15,8 +15,8 @@ from keelfs.core.entry import Link, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASHED, require_free
 from keelfs.core.model import NAMES_MAX, Inode
+from keelfs.core.naming import MAKE, require_name
 from keelfs.core.tree import directory, orphan_mark
-from keelfs.core.tree.naming import MAKE, require_name
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 

@@ -18,8 +18,9 @@ from keelfs.core.data import digests, extents, slices
 from keelfs.core.data.extents import Held
 from keelfs.core.entry import LoadNodes, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_store, xattrs
+from keelfs.core.inode import acl, acl_store, usage, xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED, UNOWNED
+from keelfs.core.inode.usage import Cost
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from keelfs.core.model import (
     CHUNK_BYTES,
@@ -37,12 +38,10 @@ from keelfs.core.model import (
     Inode,
     Limits,
 )
+from keelfs.core.naming import MAKE, require_name
 from keelfs.core.ops.set_quota import OWNERS, require_sound
-from keelfs.core.space import usage
 from keelfs.core.space.accounts import DEFAULT_ID, UsageAccounting
-from keelfs.core.space.usage import Cost
 from keelfs.core.tree import directory, loaded_trash, trash
-from keelfs.core.tree.naming import MAKE, require_name
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
 

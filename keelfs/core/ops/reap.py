@@ -13,8 +13,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Reap, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_removal
-from keelfs.core.tree import directory, orphan_mark
+from keelfs.core.tree import directory, inode_removal, orphan_mark
 from keelfs.core.txn import WriteTxn
 
 #: From this many inodes on, looking for any lock at all costs less than looking for the locks of each.

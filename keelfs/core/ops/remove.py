@@ -14,8 +14,8 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.inode.permission import require_removal
 from keelfs.core.model import Dentry, Inode
+from keelfs.core.naming import RMDIR, UNLINK, require_name
 from keelfs.core.tree import directory, trash, tree_removal
-from keelfs.core.tree.naming import RMDIR, UNLINK, require_name
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 

@@ -21,13 +21,12 @@ from typing import Final, NamedTuple
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Arrivals, Rename, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import WRITE, require, require_removal
+from keelfs.core.inode.usage import Cost
 from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, Dentry, Inode
-from keelfs.core.space.usage import Cost
-from keelfs.core.tree import directory, trash
-from keelfs.core.tree.naming import MAKE, RENAME, refuse_dots, require_name
+from keelfs.core.naming import MAKE, RENAME, refuse_dots, require_name
+from keelfs.core.tree import directory, inode_creation, trash
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _DIR: Final = 4

@@ -22,8 +22,8 @@ from keelfs.core.data.slice_uses import Use
 from keelfs.core.data.slices import chunk_at, put_chunk, release, share
 from keelfs.core.entry import CopiedRange, Repack, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import contents
 from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Inode
+from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Limits of one operation, which blocks others for some 20 ms: its chunks; its copies, and the extents of several chunks.

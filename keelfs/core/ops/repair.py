@@ -16,10 +16,10 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Repair, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import usage
 from keelfs.core.invariants.records import require
 from keelfs.core.model import Correction, KeyChange, Usage
 from keelfs.core.repair.planned_changes import DIGEST_BYTES, digest
-from keelfs.core.space import usage
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 CHANGES_MAX: Final = 2000  # some 20 ms of the leader's time

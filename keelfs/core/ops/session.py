@@ -16,9 +16,9 @@ from keelfs.core.context import Context, load, load_volume
 from keelfs.core.data import slice_leases
 from keelfs.core.entry import CloseSession, Granted, OpenSession, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.lock import lock_table
 from keelfs.core.model import CLOSING, Session
+from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 TEXT_MAX: Final = 1024

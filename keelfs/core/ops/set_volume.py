@@ -19,9 +19,8 @@ from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.data import encoding, sources
 from keelfs.core.entry import Arrivals, Result, SetVolume
 from keelfs.core.errors import FsError
-from keelfs.core.inode import inode_creation
 from keelfs.core.ops.create_volume import parse_object, parse_settings
-from keelfs.core.tree import trash
+from keelfs.core.tree import inode_creation, trash
 from keelfs.core.txn import WriteTxn
 
 CHANGEABLE: Final = frozenset(

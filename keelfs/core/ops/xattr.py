@@ -8,9 +8,9 @@ from keelfs.core import keys
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import XATTR_CREATE, XATTR_REPLACE, RemoveXattr, Result, SetXattr
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_change, xattrs
+from keelfs.core.inode import acl, xattrs
 from keelfs.core.model import XATTR_VALUE_MAX
-from keelfs.core.tree import directory
+from keelfs.core.tree import acl_change, directory
 from keelfs.core.txn import WriteTxn
 
 

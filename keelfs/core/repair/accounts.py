@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount
+from keelfs.core.inode import usage
 from keelfs.core.invariants import accounts
 from keelfs.core.invariants.inode_table import DIRECTORY
-from keelfs.core.space import usage
 
 if TYPE_CHECKING:
     from keelfs.core.invariants import State

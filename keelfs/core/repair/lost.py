@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.core import codec, keys
 from keelfs.core.data import extents
-from keelfs.core.inode.inode_creation import counter, new_inode
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE, REGULAR, SYMLINK
 from keelfs.core.invariants.volumes import volume_inodes
 from keelfs.core.model import CHUNK_BYTES, DIRECTORY_SIZE, FIRST_COOKIE, ZEROS, Inode
 from keelfs.core.repair.entries import is_removed
 from keelfs.core.tree import directory
+from keelfs.core.tree.inode_creation import counter, new_inode
 
 if TYPE_CHECKING:
     from collections.abc import Set

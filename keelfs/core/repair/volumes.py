@@ -10,12 +10,12 @@ from keelfs.core.cluster.forks import APART
 from keelfs.core.codec import Ledger
 from keelfs.core.data import extents
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_creation import counter
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.volumes import volume_bytes, volume_inodes
 from keelfs.core.model import ORIGIN_SHIFT, Settings, Usage
 from keelfs.core.ops.create_volume import parse_settings
 from keelfs.core.repair.lost import blank
+from keelfs.core.tree.inode_creation import counter
 
 if TYPE_CHECKING:
     from keelfs.core.invariants import State

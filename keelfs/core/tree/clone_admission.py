@@ -14,12 +14,12 @@ from keelfs.core.entry import Clone, ClonePiece
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
 from keelfs.core.inode.permission import EXEC, require
+from keelfs.core.inode.usage import Cost, charged, cost_of
 from keelfs.core.model import Inode
+from keelfs.core.naming import MAKE
 from keelfs.core.space import quotas
 from keelfs.core.space.quotas import Headroom
-from keelfs.core.space.usage import Cost, charged, cost_of
 from keelfs.core.tree import directory
-from keelfs.core.tree.naming import MAKE
 from keelfs.core.txn import ReadTxn
 
 

@@ -18,12 +18,12 @@ from keelfs.core.codec import Names
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import inode_flags
+from keelfs.core.inode import ancestors, inode_flags
 from keelfs.core.inode.permission import EXEC, WRITE, require
+from keelfs.core.inode.usage import Cost, bytes_of, cost_of
 from keelfs.core.model import AT, Dentry, Inode
-from keelfs.core.space.usage import Cost, bytes_of, cost_of
-from keelfs.core.tree import ancestors, orphan_mark
-from keelfs.core.tree.naming import require_name
+from keelfs.core.naming import require_name
+from keelfs.core.tree import orphan_mark
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Returns a directory and those above it: UsageAccounting.above within an entry.

@@ -8,7 +8,8 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.context import load
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.inode import ancestors
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 _PAGE: Final = 256

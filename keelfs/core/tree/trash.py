@@ -26,13 +26,13 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import inode_creation, xattrs
+from keelfs.core.inode import xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
+from keelfs.core.inode.usage import ledger
 from keelfs.core.model import LINK_MAX, NAME_MAX, Inode
 from keelfs.core.space import budgets
 from keelfs.core.space.budgets import Stage
-from keelfs.core.space.usage import ledger
-from keelfs.core.tree import directory, orphan_mark, tree_removal
+from keelfs.core.tree import directory, inode_creation, orphan_mark, tree_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NAME: Final = b".trash"

@@ -18,11 +18,11 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
-from keelfs.core.inode import inode_removal
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.usage import cost_of
 from keelfs.core.model import Inode
 from keelfs.core.space.budgets import Stage
-from keelfs.core.space.usage import cost_of
-from keelfs.core.tree import ancestors, directory
+from keelfs.core.tree import directory, inode_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _DIR: Final = 4

@@ -15,12 +15,11 @@ import errno
 from keelfs.core.context import Context
 from keelfs.core.entry import Cred, SetXattr
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_store, xattrs
+from keelfs.core.inode import acl, acl_store, usage, xattrs
 from keelfs.core.inode.acl import Acl
 from keelfs.core.inode.inode_flags import require_free
 from keelfs.core.inode.permission import S_ISGID, keeps_setgid, require_owner
 from keelfs.core.model import Inode
-from keelfs.core.space import usage
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
