@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.passthrough.copy import Copy
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
@@ -120,7 +119,7 @@ class Copies:
     async def close(self) -> bool:
         """The mount has ended. Returns whether all changes of mappings could be stored."""
         stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
-        await cancel_all(self._parts.tasks)
+        await self._parts.tasks.close()
         await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
         for copy in self.table.values():
             copy.rest()

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import result_of
+from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import data_version_of
 from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
 from keelfs.fuseclient.passthrough.records import CHANGING
@@ -71,14 +71,11 @@ class Parts:
     slices: MetaSliceService
     records: Records
     threads: Executor
-    tasks: set[asyncio.Task[Any]] = field(default_factory=set)
+    tasks: BackgroundTasks = field(default_factory=partial(BackgroundTasks, awaited=True))
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """The task has a context of its own, so the takeover journal does not take its writes for those of a request."""
-        task = asyncio.get_running_loop().create_task(work, context=contextvars.Context())
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
-        return task
+        return self.tasks.add(asyncio.get_running_loop().create_task(work, context=contextvars.Context()))
 
     def in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self.threads, call)

@@ -82,7 +82,7 @@ class _Call(Generic[T]):
 
     def start(self, runner: Runner) -> None:
         if (started := eager.start(self._run())) is not None:
-            self._task = runner.keep(started)
+            self._task = runner.tasks.add(started)
 
     async def _run(self) -> None:
         try:
@@ -114,9 +114,9 @@ class Runner:
     def __init__(self) -> None:
         log_as_library()
         self.owned: set[Owned] = set()
-        self._connecting: set[asyncio.Future[Any]] = set()
+        self._connecting = tasks.BackgroundTasks(awaited=True)
         self._writers: weakref.WeakKeyDictionary[IO[Any], tuple[object, object]] = weakref.WeakKeyDictionary()  # see `track`
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self.tasks = tasks.BackgroundTasks()
         self._is_exiting = False
         self._deadline_s: float | None = None  # of all calls, while `finish` runs
         self._paused: dict[int, threading.Event] = {}  # by the thread that forks
@@ -169,17 +169,9 @@ class Runner:
         if self.is_current:
             self._loop.call_soon_threadsafe(_Call(functools.partial(_logged, work), lambda: None).start, self)
 
-    def keep(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
     def run_delaying_forks(self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Run `work` as a task that a fork waits for. It may import modules, whose locks would stay taken in the child."""
-        task = asyncio.ensure_future(work)
-        self._connecting.add(task)
-        task.add_done_callback(self._connecting.discard)
-        return task
+        return self._connecting.add(asyncio.ensure_future(work))
 
     def track(self, file: IO[Any], volume: object) -> None:
         """Remember a file for `flush`. Its next layer is kept alive, or the garbage collector would close that one first."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 
 _CREDENTIALS: Final = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
@@ -27,7 +28,7 @@ async def listening(
     if path is None:
         yield
         return
-    tasks: set[asyncio.Task[None]] = set()
+    tasks = BackgroundTasks()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError), contextlib.closing(writer):
@@ -37,9 +38,7 @@ async def listening(
                 await answer(reader, writer)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.create_task(serve(reader, writer))
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
+        tasks.start(serve(reader, writer))
 
     try:
         server = await asyncio.start_unix_server(accept, path)
@@ -56,5 +55,4 @@ async def listening(
         with contextlib.suppress(OSError):
             if os.stat(path).st_ino == inode:  # otherwise it belongs to the next mount
                 os.unlink(path)
-        for task in tasks:
-            task.cancel()
+        tasks.cancel()

@@ -1,17 +1,63 @@
-"""Helpers for work on the event loop."""
+"""Tasks on the event loop: how to own them, and how to end them."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+F = TypeVar("F", bound=asyncio.Future[Any])
 
 
-async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
+class BackgroundTasks:
+    """Owns tasks until they end: the event loop refers to its tasks only weakly. Unlike in a TaskGroup, a task that fails ends
+    no other task. Its error goes to the loop's exception handler, which logs it.
+
+    `awaited`: somebody awaits each task and handles its error, so it is not reported here.
+    """
+
+    def __init__(self, *, awaited: bool = False) -> None:
+        self._tasks: set[asyncio.Future[Any]] = set()
+        self._awaited = awaited
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def __iter__(self) -> Iterator[asyncio.Future[Any]]:
+        return iter(self._tasks)
+
+    def start(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+        return self.add(asyncio.get_running_loop().create_task(work, name=name))
+
+    def add(self, task: F) -> F:
+        """Own a task that exists already, and return it."""
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def wait(self) -> None:
+        """Wait until no task is left, including those that start meanwhile. Cancelling the wait cancels no task."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
+    async def close(self) -> None:
+        """Cancel the tasks, and wait until they have ended."""
+        await cancel_all(self._tasks)
+
+    def _ended(self, task: asyncio.Future[Any]) -> None:
+        self._tasks.discard(task)
+        if not self._awaited and not task.cancelled() and (error := task.exception()) is not None:
+            task.get_loop().call_exception_handler({"message": "a background task failed", "exception": error, "future": task})
+
+
+async def cancel_all(tasks: Iterable[asyncio.Future[Any] | None]) -> None:
     """Cancel the tasks, and wait until they have ended. Their errors are dropped."""
     cancelled = [task for task in tasks if task is not None]
     for task in cancelled:

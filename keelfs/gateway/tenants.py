@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.gateway.keys import read_keys
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ class Tenants(Generic[State]):
         """Raises ClientError if the file cannot be used."""
         self._path, self._connect, self._state_of = path, connect, state_of
         self._tenants: dict[str, Tenant[State]] = {}
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = BackgroundTasks()
         self._complaint = ""
         self._last_read = read_keys(path)
         self._follow(self._last_read)
@@ -155,9 +156,7 @@ class Tenants(Generic[State]):
             self._tenants[name] = Tenant(keys[name], self._connect, self._state_of)
 
     def _remove(self, name: str) -> None:
-        closing = asyncio.create_task(self._tenants.pop(name).close())
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._closing.start(self._tenants.pop(name).close())
 
     async def close(self) -> None:
         self._follow({})

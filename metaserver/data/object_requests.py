@@ -8,11 +8,11 @@ Rules
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.context import gone
@@ -49,7 +49,7 @@ class ObjectRequests:
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
         self._txn = resources.store
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._under_way: Counter[int] = Counter()  # by session
 
     def begin(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
@@ -58,13 +58,10 @@ class ObjectRequests:
             raise FsError(errno.EAGAIN, f"the session has {REQUESTS_MAX} requests for objects under way")
         self._under_way[stream.session] += 1
         stream.in_flight += 1
-        task = asyncio.create_task(self._answer(stream, request, damaged))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._answer(stream, request, damaged))
 
     def end(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def objects(self, number: int) -> VolumeObjects:
         """Raises FsError unless the volume uses presigned URLs."""

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ class Listener:
         self._names: dict[Opening, str] = {}
         self._opening_bytes = 0
         self._late_s = 0.0  # how late the last pause ended
-        self._shaking: set[asyncio.Task[None]] = set()
+        self._shaking = BackgroundTasks()
         self._transports: set[asyncio.Transport] = set()
         self._all_gone: asyncio.Future[None] | None = None
 
@@ -111,7 +112,7 @@ class Listener:
             await asyncio.wait([self._all_gone], timeout=grace_s)
         for transport in tuple(self._transports):
             transport.abort()
-        await asyncio.gather(*self._shaking, return_exceptions=True)
+        await self._shaking.wait()
 
     def counts(self) -> tuple[int, int, int]:
         """The number of openings, of connections (openings after their TLS handshake included), and of bytes buffered for
@@ -188,9 +189,7 @@ class Listener:
         self._accepted += 1
         opening = Opening(self, accepted)
         self._openings[opening] = 0
-        task = asyncio.get_running_loop().create_task(self._shake_hands(opening, accepted))
-        self._shaking.add(task)
-        task.add_done_callback(self._shaking.discard)
+        self._shaking.start(self._shake_hands(opening, accepted))
 
     async def _shake_hands(self, opening: Opening, accepted: socket.socket) -> None:
         """Complete the TLS handshake, if there is one, and create the protocol."""

@@ -15,11 +15,12 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable
 
     from keelfs.metaserver.replica.applier import Applier
     from keelfs.raft.api import ClusterControl
@@ -52,13 +53,13 @@ class SelfVerification:
         self._leads = leads
         self._rng = rng
         self._interval_s = interval_s
-        self._reporting: set[asyncio.Task[None]] = set()
+        self._reporting = BackgroundTasks()
         self._hurry_from_s = 0.0
 
     def marked(self, index: int, payload: bytes) -> None:
         """Report the state's digest for an applied marker, if it is one of ours."""
         if payload == MARKER:
-            self._start(self._report(index), f"self-verification {index}")
+            self._reporting.start(self._report(index), f"self-verification {index}")
 
     async def run(self) -> None:
         """Start comparisons periodically, until cancelled."""
@@ -71,18 +72,11 @@ class SelfVerification:
         loop = asyncio.get_running_loop()
         if self._interval_s and loop.time() >= self._hurry_from_s:
             self._hurry_from_s = loop.time() + HURRY_S
-            self._start(self._look(), "hurried self-verification")
+            self._reporting.start(self._look(), "hurried self-verification")
 
     async def close(self) -> None:
         """Cancel all tasks and wait for them."""
-        for task in self._reporting:
-            task.cancel()
-        await asyncio.gather(*self._reporting, return_exceptions=True)
-
-    def _start(self, body: Coroutine[None, None, None], name: str) -> None:
-        task = asyncio.get_running_loop().create_task(body, name=name)
-        self._reporting.add(task)
-        task.add_done_callback(self._reporting.discard)
+        await self._reporting.close()
 
     async def _look(self) -> None:
         if self._leads() and len(self._in_reach()) >= 2:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
@@ -45,7 +46,7 @@ from keelfs.protos.meta_pb2 import End, Notification
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Mapping, MutableSequence, Sequence
+    from collections.abc import Mapping, MutableSequence, Sequence
 
     from keelfs.core.model import Volume
     from keelfs.metaserver.access.caller import Caller
@@ -113,7 +114,7 @@ class SessionStreams:
         self._renewals = Renewals(attachments.barrier, self.ending_of)
         self._requests = Requests(queries, writes, locks, acknowledgements, resources.policy, attachments.barrier, self)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._closed: Ending | None = None
 
     def __len__(self) -> int:
@@ -295,7 +296,7 @@ class SessionStreams:
             if frame.detach:
                 stream.detaching = True
                 if stream.forwarded is None:  # otherwise the source ends the session
-                    lane.put_off(lambda: self._start(self._detach(session, stream)))
+                    lane.put_off(lambda: self._tasks.start(self._detach(session, stream)))
         except Exception as error:
             self._fail(stream, error)
 
@@ -367,7 +368,7 @@ class SessionStreams:
         session.fenced = True
         if session.stream is not None:
             session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
-        self._start(self._expire(session))
+        self._tasks.start(self._expire(session))
 
     def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
         """See Observers. A change that has stalled the nodes has taken effect, so its client may ask for its result again."""
@@ -393,7 +394,7 @@ class SessionStreams:
             if ending := self._resources.stalls.refusal(session.permit.caller, session.id, is_open=True):
                 session.stream.end(ending)
         if (guilty := self._sessions.get(stall.session)) is not None:
-            self._start(self._expire(guilty))
+            self._tasks.start(self._expire(guilty))
 
     async def _expire(self, session: LiveSession) -> None:
         with contextlib.suppress(ReplicationError):  # then it expires
@@ -409,11 +410,6 @@ class SessionStreams:
         except Exception as error:
             self._on_fatal(error)
             stream.end(FAILED)
-
-    def _start(self, body: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(body)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     # --- attach ---
 

@@ -19,9 +19,10 @@ import itertools
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.image.file import (
     ImageDamaged,
@@ -34,8 +35,6 @@ from keelfs.raft.image.file import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
     from keelfs.raft.api import StateMachine
     from keelfs.raft.consensus.messages import ImageMeta
     from keelfs.raft.log.disk import Disk
@@ -94,7 +93,7 @@ class ImageTransfer:
         self._wanted = False
         self._closing = False
         self._numbers = itertools.count(1)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         disk.make_directory(self._directory)
         sweep(disk, self._directory, frozenset())
         for name in disk.list(self._directory):
@@ -110,7 +109,7 @@ class ImageTransfer:
     def want(self) -> None:
         if not self._wanted:
             self._wanted = True
-            self._start(self._make())
+            self._tasks.start(self._make())
 
     def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
         newest = self._newest
@@ -127,7 +126,7 @@ class ImageTransfer:
             self._newest = None
             return b""
         if offset + len(data) >= image.size:
-            self._start(self._check_newest(*newest))
+            self._tasks.start(self._check_newest(*newest))
         return data
 
     def receive(self, image: ImageMeta) -> int:
@@ -144,7 +143,7 @@ class ImageTransfer:
     def install(self, image: ImageMeta) -> None:
         assert self._incoming is not None
         (_, incoming), self._incoming = self._incoming, None
-        self._start(self._install(image, incoming))
+        self._tasks.start(self._install(image, incoming))
 
     def _drop_incoming(self) -> None:
         incoming, self._incoming = self._incoming, None
@@ -162,15 +161,8 @@ class ImageTransfer:
     async def close(self) -> None:
         """Cancel running work."""
         self._closing = True
-        for task in tuple(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         self._drop_incoming()
-
-    def _start(self, body: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(body)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def _write(self, directory: str) -> tuple[ImageMeta, str]:
         capture = await self._state.capture()

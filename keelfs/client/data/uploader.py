@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
 from keelfs.objects.block import BlockId, prove
@@ -62,7 +63,7 @@ class Uploader:
         self._cache = cache
         self._threads = threads
         self._clock = clock
-        self._behind: set[asyncio.Task[None]] = set()
+        self._behind = BackgroundTasks()
         self.uploaded_bytes = 0
         self.retries = 0
 
@@ -97,15 +98,11 @@ class Uploader:
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task in the background. Only `settle` waits for it."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._behind.add(task)
-        task.add_done_callback(self._behind.discard)
-        return task
+        return self._behind.start(work)
 
     async def settle(self) -> None:
         """Wait for all background tasks."""
-        while self._behind:
-            await asyncio.wait(self._behind)
+        await self._behind.wait()
 
     async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> bytes:
         """Raises ObjectStoreError."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import NS, Attr, inode_flags_of, times_of, with_atime
 from keelfs.client.operations import NOATIME_FL
 from keelfs.protos import meta_pb2 as pb
@@ -40,7 +41,7 @@ class AccessTimes:
         self._read: dict[int, None] = {}
         self._last_ns = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._telling: set[asyncio.Task[object]] = set()
+        self._telling = BackgroundTasks(awaited=True)
         self.counted = policy != NOATIME
 
     def due(self, attr: Attr) -> bool:
@@ -97,9 +98,7 @@ class AccessTimes:
             self._timer = None
         reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
         self._read = {}
-        task = self._known.run_in_background(self._tell(reads), "reporting access times")
-        self._telling.add(task)
-        task.add_done_callback(self._telling.discard)
+        self._telling.add(self._known.run_in_background(self._tell(reads), "reporting access times"))
 
     async def _tell(self, reads: pb.NoteReads) -> None:
         await self._known.meta.change(pb.Request(note_reads=reads))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import Attr, data_version_of, is_named, parse, version_of
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
@@ -87,7 +88,7 @@ class MetadataCache:
         self._expires_soon = kernel_ttl_s <= _SOON_S
         self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
         self._doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]] = []  # what the kernel cached before a reset
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._tasks = BackgroundTasks()
         data.on_commit = self.committed
         self.room = room or QuotaReservation(meta)
         self.room.run_in_background = self.run_in_background
@@ -284,17 +285,12 @@ class MetadataCache:
 
     def run_in_background(self, work: Awaitable[object], what: str) -> asyncio.Task[object]:
         """Run `work` in the background; a failure is logged."""
-        return self._keep(asyncio.get_running_loop().create_task(self._logged(work, what)))
+        return self._tasks.start(self._logged(work, what))
 
     def start_now(self, work: Awaitable[None], what: str) -> asyncio.Task[object] | None:
         """The same, but `work` runs here until it has to wait. None: it has ended."""
         started = eager.start(self._logged(work, what))
-        return self._keep(started) if isinstance(started, asyncio.Task) else None
-
-    def _keep(self, task: asyncio.Task[object]) -> asyncio.Task[object]:
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.add(started) if isinstance(started, asyncio.Task) else None
 
     async def _logged(self, work: Awaitable[object], what: str) -> object:
         try:

@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError, FsError
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks, cancel_all
 from keelfs.client.group.answers import Answers, getter, parts_for
 from keelfs.client.group.channel import MemberUnfit
 from keelfs.client.group.digests import NO_DIGEST, Digests
@@ -84,7 +84,7 @@ class CacheGroup:
         self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
         self._listener: Listener | None = None
         self._starting: asyncio.Task[None] | None = None
-        self._offers: set[asyncio.Task[None]] = set()
+        self._offers = BackgroundTasks()
         self._offered_bytes = 0
         self._is_behind = False  # the group is so far behind that writers leave blocks out
 
@@ -247,14 +247,11 @@ class CacheGroup:
         size = max(ref.size, _OFFER_BYTES_MIN)
 
         def release(task: asyncio.Task[None]) -> None:
-            self._offers.discard(task)
             self._offered_bytes -= size
             self._is_behind = self._is_behind and self._offered_bytes > _OFFERS_BYTES_MAX // 2
 
         self._offered_bytes += size
-        task = asyncio.create_task(self._hand_over(ref, parts))
-        self._offers.add(task)
-        task.add_done_callback(release)
+        self._offers.start(self._hand_over(ref, parts)).add_done_callback(release)
 
     async def _hand_over(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
         owner = self.owner(ref)

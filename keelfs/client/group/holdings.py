@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.block_cache import UNVERIFIED
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
@@ -82,7 +82,7 @@ class Holdings:
         self._threads = ThreadPoolExecutor(2 * turns, thread_name_prefix="group-fetch")
         self._loads: Lingering[Load] = Lingering()
         self.loading = self._loads.get
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._receiving_bytes = 0
         self._full_until_s = 0.0
 
@@ -160,7 +160,7 @@ class Holdings:
         self._cache.remove(self._name(ref))
 
     async def close(self) -> None:
-        await cancel_all(self._tasks)
+        await self._tasks.close()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _name(self, ref: BlockRef) -> str:
@@ -179,9 +179,7 @@ class Holdings:
 
         load = Load(self._loop.create_future(), self._loop.create_future())
         self._loads.begin(ref, load)
-        task = asyncio.create_task(run())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(run())
         return load
 
     async def _fetch(self, ref: BlockRef, place: Place | None, load: Load) -> bool:

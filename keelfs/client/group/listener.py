@@ -14,7 +14,7 @@ import socket
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberFailed
 
@@ -78,7 +78,7 @@ class Listener:
         self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
         self._strangers: dict[Channel, None] = {}
         self._members: dict[Channel, None] = {}  # least recently used first
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._pause: asyncio.TimerHandle | None = None
         sock.setblocking(False)
         self._listen()
@@ -89,7 +89,7 @@ class Listener:
         self._loop.remove_reader(self._sock.fileno())
         self._sock.close()
         await asyncio.sleep(0)  # a task that has not begun would not close its connection
-        await cancel_all(self._tasks)
+        await self._tasks.close()
 
     def _listen(self) -> None:
         self._loop.add_reader(self._sock.fileno(), self._accept)
@@ -103,9 +103,7 @@ class Listener:
             self._loop.remove_reader(self._sock.fileno())
             self._pause = self._loop.call_later(_ACCEPT_PAUSE_S, self._listen)
             return
-        task = asyncio.create_task(self._serve(Channel(sock, self._settings.silence_s)))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._serve(Channel(sock, self._settings.silence_s)))
 
     async def _serve(self, channel: Channel) -> None:
         try:

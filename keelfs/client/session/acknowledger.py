@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.protos import meta_pb2 as pb
 
 #: Returns what to wait for until these invalidations are in effect; None: they are.
@@ -24,7 +25,7 @@ class Acknowledger:
         self._write = write
         self._in_effect = in_effect
         self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
-        self._tasks: set[asyncio.Future[None]] = set()
+        self._tasks = BackgroundTasks()
 
     def take(self, frame: pb.ServerFrame, *, holds_follow: bool = False) -> None:
         """Acknowledge a frame, now or when its invalidations are in effect. `holds_follow`: see MetaApi."""
@@ -35,17 +36,13 @@ class Acknowledger:
         if waiting is None:
             self._report()
         else:
-            task = asyncio.ensure_future(waiting)
-            self._tasks.add(task)
-            task.add_done_callback(partial(self._finished, frame.notice))
+            self._tasks.add(asyncio.ensure_future(waiting)).add_done_callback(partial(self._finished, frame.notice))
 
     def close(self) -> None:
         """The stream has ended."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def _finished(self, notice: int, task: asyncio.Future[None]) -> None:
-        self._tasks.discard(task)
         if not task.cancelled():
             self._pending[notice] = True
             self._report()

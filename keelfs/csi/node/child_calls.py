@@ -12,11 +12,12 @@ from typing import Any, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.csi.node import child
 
 LIMIT_S: Final = 20.0
 
-_running: set[asyncio.Task[Any]] = set()
+_running = BackgroundTasks(awaited=True)
 
 
 class Call:
@@ -24,9 +25,7 @@ class Call:
 
     def __init__(self, function: Callable[..., Any], *arguments: object, limit_s: float = LIMIT_S) -> None:
         self._limit_s = limit_s
-        self._task = asyncio.create_task(self._run(function.__name__, json.dumps(arguments, default=str)))
-        _running.add(self._task)
-        self._task.add_done_callback(_running.discard)
+        self._task = _running.start(self._run(function.__name__, json.dumps(arguments, default=str)))
 
     @property
     def has_ended(self) -> bool:

@@ -1,0 +1,66 @@
+"""A set of background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from keelfs.base.tasks import BackgroundTasks
+
+
+async def _fail() -> None:
+    raise ValueError("boom")
+
+
+async def test_a_failure_is_logged_and_ends_no_other_task(caplog: pytest.LogCaptureFixture) -> None:
+    tasks = BackgroundTasks()
+    other = tasks.start(asyncio.Event().wait())
+    await asyncio.wait([tasks.start(_fail(), "the chore")])
+    assert list(tasks) == [other]
+    assert "the chore" in caplog.text
+    assert "ValueError: boom" in caplog.text
+    await tasks.close()
+
+
+async def test_the_failure_of_an_awaited_task_is_left_to_its_caller(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ValueError, match="boom"):
+        await BackgroundTasks(awaited=True).start(_fail())
+    assert not caplog.records
+
+
+async def test_close_returns_when_the_tasks_have_cleaned_up(caplog: pytest.LogCaptureFixture) -> None:
+    tasks, begun, cleaned = BackgroundTasks(), asyncio.Event(), []
+
+    async def work() -> None:
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            cleaned.append(True)
+
+    tasks.start(work())
+    await begun.wait()
+    await tasks.close()
+    assert (cleaned, len(tasks), caplog.records) == ([True], 0, [])
+
+
+async def test_wait_includes_tasks_that_start_meanwhile() -> None:
+    tasks, children = BackgroundTasks(), []
+
+    async def parent() -> None:
+        children.append(tasks.start(asyncio.sleep(0.01)))
+
+    tasks.start(parent())
+    await tasks.wait()
+    assert children[0].done()
+
+
+async def test_cancelling_a_wait_cancels_no_task() -> None:
+    tasks = BackgroundTasks()
+    task = tasks.start(asyncio.Event().wait())
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(tasks.wait(), 0.01)
+    assert not task.done()
+    await tasks.close()
