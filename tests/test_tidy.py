@@ -200,3 +200,19 @@ def test_nothing_names_a_private_machine() -> None:
 def test_no_test_drops_the_caches_of_the_machine() -> None:
     """That slows down all other tests. Use tests/kernel_caches.py or posix_fadvise."""
     assert lines_with(r"drop_caches", "tests", f":!{relative(Path(__file__))}") == []
+
+
+#: The last two run in a container, where they cannot import the first.
+MAY_SLEEP = {"tests/waiting.py", "tests/kubernetes/harness/node_init.py", "tests/kubernetes/training_loop.py"}
+
+
+def test_no_test_sleeps() -> None:
+    """A sleep is too long on an idle machine and too short on a busy one. Use tests/waiting.py."""
+    files = {line.partition(":")[0] for line in lines_with(r"sleep\(", "tests/*.py")} - MAY_SLEEP
+    sleeps = [
+        f"{name}:{node.lineno}"
+        for name in sorted(files)
+        for node in ast.walk(ast.parse((ROOT / name).read_text()))
+        if isinstance(node, ast.Call) and re.match(r"(time\.|asyncio\.)?sleep\((?!0[,)])", ast.unparse(node))
+    ]
+    assert sleeps == []

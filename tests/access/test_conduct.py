@@ -33,7 +33,7 @@ from tests.access.granted import Site
 from tests.access.test_limits import live, survey
 from tests.access.test_token_shares import claim, site
 from tests.metaserver.stream_peer import ino_of
-from tests.waiting import until
+from tests.waiting import let_pass, until
 
 __all__ = ["site"]
 
@@ -183,7 +183,7 @@ def test_neither_a_pause_nor_the_garbage_collector_is_a_stall(monkeypatch: pytes
     monkeypatch.setattr(watchdog, "STALL_S", 0.15)
     with WATCHDOG.watching():
         monkeypatch.setattr(WATCHDOG, "request", pb.Request())
-        time.sleep(0.3)
+        let_pass(0.3, "the process pauses")
         WATCHDOG._on_collection("start", {})
         burn(0.3)
         WATCHDOG._on_collection("stop", {})

@@ -29,7 +29,7 @@ from tests.activity.scraping import scrape
 from tests.activity.working import mkdir, report, write
 from tests.metaserver.mirrored import sites
 from tests.metaserver.stream_peer import serving
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 
 @pytest.fixture(autouse=True)
@@ -84,7 +84,7 @@ async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, m
         assert not holder.notes
         looking = asyncio.create_task(other.lookup(b"d"))
         await holder.until(lambda: holder.notes)
-        await asyncio.sleep(0.06)
+        await let_pass_async(0.06, "the recall is slow")
         await holder.send(meta_pb2.ClientFrame(returned=[leased]))
         await looking
         assert next(one for one in (await call.ok("Activity.Overview")).at_leader if one.operation == "lookup").mean_s > 0.05

@@ -26,7 +26,7 @@ from tests.activity.scraping import Row, documented, scrape, scrape_at
 from tests.activity.working import mkdir, report, write
 from tests.metaserver.mirrored import sites
 from tests.metaserver.stream_peer import serving
-from tests.waiting import until
+from tests.waiting import let_pass, until
 
 OF_NODES = ("Every process", "Every node")
 OF_LEADERS = (*OF_NODES, "The leader", "The leader's sums of all mounts")
@@ -153,7 +153,7 @@ async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
 
     def look(_):
         began_s.append(time.monotonic())
-        time.sleep(0.02)
+        let_pass(0.02, "a slow collector")
 
     async with endpoint.serving("127.0.0.1:0", [Group(look, ())], None) as port:
         await asyncio.gather(*(asyncio.to_thread(scrape_at, f"127.0.0.1:{port}") for _ in range(2)))

@@ -19,6 +19,7 @@ from keelfs.protos.framing import MAGIC, PING, framed
 from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster
 from tests.many_sessions import many_sessions
+from tests.waiting import let_pass
 
 SESSIONS = 10_000
 STALL_MAX_S = 0.1
@@ -50,7 +51,7 @@ class Pinger(threading.Thread):
                 while not self.socket.recv(4096).endswith(PING):
                     pass
                 self.longest_s = max(self.longest_s, self._cpu_s() - began_s)
-                time.sleep(0.005)
+                let_pass(0.005, "between pings")
 
 
 @pytest.mark.soak
@@ -66,7 +67,7 @@ def test_ten_thousand_sessions(home: Path) -> None:
             pinger = Pinger(cluster.url, cluster.server.pid)
             pinger.start()
             before = scrape_at(metrics)
-            time.sleep(30)
+            let_pass(30, "the CPU time is measured")
             after = scrape_at(metrics)
             cpu_s = after("process_cpu_seconds_total") - before("process_cpu_seconds_total")
             memory = after("process_resident_memory_bytes") - empty("process_resident_memory_bytes")

@@ -7,7 +7,6 @@ import os
 import random
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +22,7 @@ from keelfs.protos import registration_pb2, registration_pb2_grpc
 from tests.cluster import Cluster
 from tests.csi.controller_scene import capability
 from tests.csi.node_scene import Scene, refused, staging
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 CYCLE: Final = ("StageVolume", "PublishVolume", "UnpublishVolume", "UnstageVolume")
 REQUIRED: Final = {
@@ -193,7 +192,10 @@ def test_calls_are_cancelled_and_the_driver_is_killed_in_them(scene: Scene, roun
     for number in range(rounds):
         for method in CYCLE:
             call = scene.begin(method)
-            time.sleep(random.choice((0.01, 0.05, 0.5) if "tage" in method else (0.005, 0.02, 0.05)) * random.random())
+            let_pass(
+                random.choice((0.01, 0.05, 0.5) if "tage" in method else (0.005, 0.02, 0.05)) * random.random(),
+                "the cancellation hits any step",
+            )
             call.cancel()
             if number % 3 != 2:
                 scene.kill_driver()

@@ -21,6 +21,7 @@ from tests.csi.objects import busy_cluster
 from tests.csi.stored_api import StoredApi, stored_api
 from tests.dashboard.served import Served, dashboard, options_of
 from tests.integration.object_servers import KEY, SECRET
+from tests.waiting import let_pass
 
 MIB: Final = 1 << 20
 #: In MiB. The files are preallocated, so they cost nothing.
@@ -83,7 +84,7 @@ def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
         cluster.keelfs("grant", "add", "ops", cluster.address, "--role", "operator")
         cluster.keelfs("grant", "add", "speech", f"{cluster.url}/speech")
         answer = bucket.answer
-        bucket.answer = lambda *request: time.sleep(0.4) or answer(*request)
+        bucket.answer = lambda *request: let_pass(0.4, "a slow store") or answer(*request)
         stack.enter_context(_repeated(lambda number: _allocate(fast / GROWING / f"step-{number}", 8)))
         stack.enter_context(_repeated(lambda number: _store(slow / f"result-{number % 4}")))
         arguments = (cluster.address, "--allow-actions", "--kubernetes", *options_of(cluster.plan.certs, "ops"))

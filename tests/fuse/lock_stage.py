@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 ACTOR = Path(__file__).with_name("lock_actor.py")
 SIZE = 100
@@ -115,11 +115,8 @@ class Stage:
     def _insist(self, words: list[str], outcome: object, expected: object) -> object:
         if words[1] not in ("set", "get", "flock"):
             return outcome
-        until = time.monotonic() + 30
-        while outcome != expected and time.monotonic() < until:
-            time.sleep(0.01)
-            outcome = self._step(words)
-        return outcome
+        wait_for(lambda: self._step(words) == expected, f"{words} to give {expected!r} in place of {outcome!r}", 30)
+        return expected
 
     def _set(self) -> None:
         for name, actor in list(self.actors.items()):

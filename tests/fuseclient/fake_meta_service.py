@@ -226,12 +226,3 @@ def getattr_of(ino: int = 5) -> pb.Request:
 
 def silent(stream: Stream, request: pb.Request) -> None:
     """An `answer` that gives none."""
-
-
-async def until(condition: Callable[[], object], what: str = "", timeout_s: float = 60.0) -> None:
-    """Let the loop run until `condition()` holds."""
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    while not condition():
-        if asyncio.get_running_loop().time() > deadline:
-            raise AssertionError(f"it did not come to pass: {what or condition}")
-        await asyncio.sleep(0.002)

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_meta_service import until
 
 from keelfs.client.session import meta_client, meta_stream
 from keelfs.client.session.cache_lease import CacheLease
@@ -19,6 +18,7 @@ from keelfs.metaserver.session import lease_period
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import CACHED_S, CLOCK_RATE_MAX, LEASE_MAX_S, LEASE_S, TRUSTED_S
 from tests.metaserver.stream_peer import serving
+from tests.waiting import until
 
 
 class Time:

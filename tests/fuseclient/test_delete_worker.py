@@ -8,7 +8,6 @@ import random
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
 import pytest
-from fake_meta_service import until
 
 from keelfs.base.clock import Timer
 from keelfs.base.errors import FsError
@@ -17,6 +16,7 @@ from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
 from keelfs.objects.ownership import Holder
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 BLOCK = 1 << 20
 HOLDER = Holder("cluster", "uuid")

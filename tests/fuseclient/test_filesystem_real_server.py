@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -10,7 +9,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from fake_meta_service import until
 from local_mount import USER
 from test_filesystem_files import close, read, write
 from test_filesystem_listing import names, walk
@@ -26,6 +24,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects.stores import open_store
+from tests.waiting import until
 
 
 @contextlib.asynccontextmanager
@@ -53,15 +52,6 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[FileSystem, FileSystem]]:
             yield one, other
     finally:
         await server.kill()
-
-
-async def eventually(check, what: str) -> None:
-    """Notifications are pushed: what they bring is there soon, not at once."""
-    for _ in range(2000):
-        if await check():
-            return
-        await asyncio.sleep(0.005)
-    pytest.fail(f"not seen after ten seconds: {what}")
 
 
 async def test_what_one_mount_writes_the_other_reads(pair: tuple[FileSystem, FileSystem]) -> None:
@@ -95,7 +85,7 @@ async def test_times_size_and_mode_survive(pair: tuple[FileSystem, FileSystem]) 
     async def shrunk() -> bool:
         return (await answer(one.getattr(attr.ino, None))).fields.size == 3
 
-    await eventually(shrunk, "the truncation is seen")
+    await until(shrunk, "the truncation is seen")
 
 
 async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSystem, FileSystem]) -> None:
@@ -108,7 +98,7 @@ async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSyst
     async def gone() -> bool:
         return await lookup(one, one.root, b"f") is None
 
-    await eventually(gone, "the name goes")
+    await until(gone, "the name goes")
     assert await read(one, attr.ino, opened.fh) == b"hello"
     await write(one, attr.ino, opened.fh, 5, b" again")
     await close(one, attr.ino, opened.fh)
@@ -140,16 +130,16 @@ async def test_what_a_second_lookup_finds_can_be_opened_though_it_is_replaced(pa
     first = await _replace(one, b"first")
     assert (await lookup(other, other.root, b"f")).ino == first
     second = await _replace(one, b"second")
-    await eventually(lambda: _gone(other, first), "the first file is removed")
+    await until(lambda: _gone(other, first), "the first file is removed")
     other.looks_again(USER.pid)
     assert (await lookup(other, other.root, b"f")).ino == second
     third = await _replace(one, b"third")
     await _replace(one, b"fourth")
-    await eventually(lambda: _gone(other, third), "a file that was replaced later is removed")
+    await until(lambda: _gone(other, third), "a file that was replaced later is removed")
     opened = await answer(other.open(second, os.O_RDONLY, USER))
     assert await read(other, second, opened.fh, 0, 10) == b"second"
     await close(other, second, opened.fh)
-    await eventually(lambda: _gone(other, second), "the hold of the lookup ends")
+    await until(lambda: _gone(other, second), "the hold of the lookup ends")
 
 
 async def test_a_removed_directory_lives_on_for_those_who_are_in_it(pair: tuple[FileSystem, FileSystem]) -> None:
@@ -162,7 +152,7 @@ async def test_a_removed_directory_lives_on_for_those_who_are_in_it(pair: tuple[
         async def nameless(ino: int = made, stays: FileSystem = stays) -> bool:
             return (await answer(stays.getattr(ino, None))).fields.nlink == 0
 
-        await eventually(nameless, "the directory has no name")
+        await until(nameless, "the directory has no name")
         assert (await answer(stays.getattr(made, None))).fields.mode & 0o777 == 0o750
         assert await lookup(stays, made, b"f") is None
         assert await answer(stays.listxattr(made, USER)) == b""

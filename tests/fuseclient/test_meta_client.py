@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from fake_meta_service import ROOT, FakeMeta, Stream, attr, getattr_of, mkdir, silent, until
+from fake_meta_service import ROOT, FakeMeta, Stream, attr, getattr_of, mkdir, silent
 
 from keelfs.base.errors import ClientError, FsError, Refusal
 from keelfs.client.session.id_ranges import IdRanges
@@ -23,6 +23,7 @@ from keelfs.objects.slices import ChunkMap, Extent, NewSlice
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb
 from tests.data.manual_threads import ManualClock
+from tests.waiting import let_pass_async, until
 
 QUICK = Timeouts(attach_s=5.0, close_s=0.5)
 
@@ -151,7 +152,7 @@ async def test_requests_beyond_the_limit_are_sent_even_if_the_answers_take_long(
     service.answer = silent
     futures = [client.read(getattr_of(n)) for n in range(9)]
     await until(lambda: len(service.live.requests) == 4)
-    await asyncio.sleep(2 * HOLD_BACK_S)
+    await let_pass_async(2 * HOLD_BACK_S, "the timer fires")
     service.answer = service.apply
     service.live.send(*(service.apply(service.live, request) for request in service.live.requests))
     assert len(await asyncio.gather(*futures)) == 9

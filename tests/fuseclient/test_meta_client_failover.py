@@ -14,13 +14,14 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from fake_meta_service import FakeMeta, State, Stream, attr, mkdir, silent, until
+from fake_meta_service import FakeMeta, State, Stream, attr, mkdir, silent
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.session.meta_client import MetaClient, Timeouts
 from keelfs.client.session.redial import LOST_TICKS, PING_TICKS, STALL_TICKS, Doubt, Endpoints, Pulse, Round
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 QUICK = Timeouts(attach_s=5.0, election_s=0.0, close_s=0.5, stagger_s=0.1)
 A, B, C, D = (Address(name) for name in "abcd")

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from fake_meta_service import until
 
 from keelfs.base.errors import FsError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protos import admin_pb2, admin_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 ROUNDS = 3
 WORKERS = 24
@@ -106,10 +106,10 @@ async def test_every_create_survives_kills_of_the_server_and_exists_once(server:
     workers = [asyncio.create_task(work(n)) for n in range(WORKERS)]
     for killed in range(ROUNDS):
         reached = len(acknowledged) + rng.randrange(50, 400)
-        await until(lambda: len(acknowledged) >= reached or any(w.done() for w in workers), timeout_s=30)  # noqa: B023
+        await until(lambda: len(acknowledged) >= reached or any(w.done() for w in workers))  # noqa: B023
         await server.kill()
         await server.start()
-        await until(lambda: client.reconnects == killed + 1 or any(w.done() for w in workers), timeout_s=30)  # noqa: B023
+        await until(lambda: client.reconnects == killed + 1 or any(w.done() for w in workers))  # noqa: B023
     stop = True
     await asyncio.wait_for(asyncio.gather(*workers), 30)
 

@@ -26,7 +26,7 @@ from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.request import Request, parsed
 from keelfs.gateway.s3.signature import Claim, Signer, claim_of
 from tests.gateway.site import SECRET
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 GOOD = f'[key]\nsecret = "{SECRET}"\n'
 DATE, SCOPE = "20130524T000000Z", "20130524/us-east-1/s3/aws4_request"
@@ -281,7 +281,7 @@ async def test_idle_connections_make_room_for_new_ones(monkeypatch: pytest.Monke
         await until(lambda: server.server_state.tasks)
         idle = connect(b"")
         await until(lambda: len(server.server_state.connections) == 2)
-        await asyncio.sleep(0.01)  # timers count in milliseconds
+        await let_pass_async(0.01, "timers count in milliseconds")
         new = connect(f"GET {serving.HEALTH} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         busy.sendall(b"x")
         assert [await asyncio.to_thread(one.recv, 12) for one in (new, busy, idle)] == [b"HTTP/1.1 200"] * 2 + [b""]

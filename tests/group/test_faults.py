@@ -25,7 +25,7 @@ from keelfs.client.group.relay import Transfer
 from keelfs.objects.block import MAGIC, hashes_bytes
 from keelfs.objects.compression import Compression
 from tests.group.group_scene import BLOCK, Scene, forever, impatient, intercept
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 
 def flip(path: Path, at: int) -> None:
@@ -110,14 +110,14 @@ async def stalls_midway(channel: Channel, _: Request) -> None:
 async def only_waits(channel: Channel, _: Request) -> None:
     while True:
         await channel.send(WAIT)
-        await asyncio.sleep(0.01)
+        await let_pass_async(0.01, "between frames")
 
 
 async def trickles(channel: Channel, _: Request) -> None:
     await channel.send(data_frame(BLOCK, BLOCK))
     while True:
         await channel.send(b"x")
-        await asyncio.sleep(0.01)
+        await let_pass_async(0.01, "between bytes")
 
 
 async def dies(channel: Channel, _: Request) -> None:
@@ -228,7 +228,7 @@ async def test_all_requests_of_a_read_share_one_timeout(scene: Scene, monkeypatc
     asks, ask = [], reader.peers.ask
 
     async def misleads(channel: Channel, request: Request) -> bool:
-        await asyncio.sleep(0.002)
+        await let_pass_async(0.002, "the referral uses up time")
         referral = says(FRAME.pack(Kind.ELSEWHERE, 0, 32), relay.membership.key)
         return await (referral if request.op == Op.FETCH else FAULTS["noise"][0])(channel, request)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +12,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.data.cache_groups import GRACE_S, SETTLING_S, CacheGroups
 from keelfs.metaserver.session.streams import GONE, Stream
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import let_pass_async
 
 
 def entry(number: int) -> pb.GroupMember:
@@ -37,7 +37,7 @@ class Leader:
 
     async def announce(self, after_s: float = 2.0) -> None:
         """Let pending announcements go out, and time pass."""
-        await asyncio.sleep(0.001)  # their timers are due before this one
+        await let_pass_async(0.001, "their timers are due before this one")
         self.now_s += after_s
 
 

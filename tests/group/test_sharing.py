@@ -27,7 +27,7 @@ from tests.encoding.test_keys import changed, keyring_of
 from tests.group.group_scene import BLOCK, PATIENT, Scene, forever, impatient, intercept
 from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 PLACE = Place(1, 0)
 KEY = bytes(range(32))
@@ -182,7 +182,7 @@ async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene
         due_s = patience.clock() + 0.1
         while patience.clock() < due_s:
             await channel.send(WAIT)
-            await asyncio.sleep(0.01)
+            await let_pass_async(0.01, "between frames")
 
     intercept(owner, waits_for_the_store)
     clock, patience.clock = patience.clock, lambda: clock() - 100

@@ -20,7 +20,7 @@ from keelfs.admin.node import joining
 from keelfs.client.attr import Attr
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect, keelfs
-from tests.waiting import wait_for
+from tests.waiting import let_pass_async, wait_for
 
 ROOT: Final = pb.Cred(uid=0, gid=0)
 PAUSE_S: Final = 0.01  # between two changes: the machine is shared
@@ -51,7 +51,7 @@ class Worker:
             await client.change(mkdir(client.root, name))  # done twice, it would fail
             self.acknowledged.append(name)
             number += 1
-            await asyncio.sleep(PAUSE_S)
+            await let_pass_async(PAUSE_S, "a light load")
         await client.close()
 
     def goes_on(self, count: int = 10) -> None:

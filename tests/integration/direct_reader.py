@@ -16,7 +16,7 @@ from keelfs.client.session.tls import TlsFiles
 from keelfs.protocol.client_stream import Disconnected
 from tests.integration.steady_writer import SteadyWriter
 from tests.metaserver.stream_peer import Peer, ino_of
-from tests.waiting import DEADLINE_S, wait_for
+from tests.waiting import DEADLINE_S, let_pass_async, until, wait_for
 
 
 class DirectReader:
@@ -43,15 +43,12 @@ class DirectReader:
                 self.refusals.append((time.monotonic(), ended.end.reason if ended.end is not None else str(ended)))
             finally:
                 await peer.close()
-            await asyncio.sleep(0.05)
+            await let_pass_async(0.05, "between connections")
 
     async def _read(self, peer: Peer) -> None:
         folder = ino_of(await peer.lookup(self._writer.folder.name.encode()))
         while not self._stop.is_set():
-            done = len(self._writer.done)
-            if done == 0:
-                await asyncio.sleep(0.01)
-                continue
+            done = await until(lambda: len(self._writer.done), "the first file")
             answer = await peer.lookup(b"f%d" % (done - 1), folder)
             self.answers += 1
             if answer.errno:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.session import acknowledger
 from keelfs.fuseclient.kernel import notify
+from tests.waiting import let_pass
 
 DELAY_S: Final = 0.02
 
@@ -27,7 +27,7 @@ def delay_thread(kind: type) -> None:
 
     def begin_slow(self: Any, write: Callable[[bytes], Any], *rest: Any) -> None:
         def write_late(message: bytes) -> Any:
-            time.sleep(DELAY_S)
+            let_pass(DELAY_S, "the injected delay")
             return write(message)
 
         begin(self, write_late, *rest)

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from tests.waiting import DEADLINE_S, wait_for
+from tests.waiting import DEADLINE_S, let_pass, wait_for
 
 
 class SteadyWriter:
@@ -33,6 +33,7 @@ class SteadyWriter:
             while not self._stop.is_set():
                 os.mknod(self.folder / f"f{len(self.done)}", 0o644)
                 self.done.append(time.monotonic())
+                let_pass(0.01, "at full speed the load takes a core from the cluster")
         except OSError as error:
             self.failed.append(error)
 

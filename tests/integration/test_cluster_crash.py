@@ -16,6 +16,7 @@ from tests.integration.crash_model import Seen, look
 from tests.integration.offline import state_violations
 from tests.integration.steady_writer import SteadyWriter
 from tests.integration.test_crash_rounds import Load
+from tests.waiting import let_pass
 
 
 class Rounds:
@@ -39,7 +40,7 @@ class Rounds:
         try:
             for step in steps:
                 load.wait_for_calls(self._rng.choice((20, 100, 200)))
-                time.sleep(self._rng.uniform(0, 0.03))  # so that the kill falls anywhere between two calls
+                let_pass(self._rng.uniform(0, 0.03), "the kill falls anywhere between two calls")
                 step(load)
             load.wait_for_calls(50)
             assert load.process.poll() is None, f"the load noticed: {load.failures()}"

@@ -25,7 +25,7 @@ from tests.integration.direct_reader import DirectReader
 from tests.integration.network_lab import CLIENT, Lab, NetworkCluster, why_not
 from tests.integration.steady_writer import SteadyWriter
 from tests.integration.test_crash_rounds import Load
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 GAP_S = 5.0  # of the promise, for the death of a leader; a partition must not be worse
 
@@ -201,9 +201,9 @@ def test_a_client_that_misses_only_the_leader_waits_without_an_error(net: Networ
         leader, before = net.leader(), term(net)
         net.lab.cut(CLIENT, [leader])
         began = time.monotonic()
-        time.sleep(1)  # what was on the way has arrived
+        let_pass(1, "what was on the way arrives")
         done = len(writer.done)
-        time.sleep(11)  # longer than a client takes to give up a silent stream, and shorter than a session lives
+        let_pass(11, "a client gives up a silent stream sooner, and a session lives longer")
         writer.check()
         assert len(writer.done) == done, "somebody who does not lead has answered"
         assert (net.leader(), term(net)) == (leader, before)
@@ -222,9 +222,9 @@ def flap(cluster: NetworkCluster, load: Load, rng: random.Random, seconds: float
             links = rng.choice(([(name, other), (other, name)], [(name, other)], [(other, name)]))
             for link in links:
                 cluster.lab.sever(*link)
-        time.sleep(rng.choice((0.1, 0.5, 1.5, 4)) * rng.uniform(0.5, 1))
+        let_pass(rng.choice((0.1, 0.5, 1.5, 4)) * rng.uniform(0.5, 1), "the fault lasts")
         cluster.lab.heal()
-        time.sleep(rng.uniform(0.1, 1.5))
+        let_pass(rng.uniform(0.1, 1.5), "between faults")
         assert load.process.poll() is None, f"the load noticed: {load.failures()}"
 
 
@@ -253,7 +253,7 @@ def flapping(cluster: NetworkCluster, seconds: float) -> None:
 def losing(cluster: NetworkCluster, share: float, seconds: float) -> None:
     def lose(load: Load, rng: random.Random) -> None:
         cluster.lab.lose(share)
-        time.sleep(seconds)
+        let_pass(seconds, "the fault lasts")
         assert load.process.poll() is None, f"the load noticed: {load.failures()}"
 
     under_load(cluster, "loss", lose)

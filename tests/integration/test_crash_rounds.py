@@ -10,7 +10,6 @@ import os
 import random
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,7 @@ from tests.cluster import VOLUME, Cluster, reach_through
 from tests.integration.crash_model import Seen, check, look, read_journal
 from tests.integration.offline import violations
 from tests.integration.tcp_proxy import Proxy
-from tests.waiting import DEADLINE_S, wait_for
+from tests.waiting import DEADLINE_S, let_pass, wait_for
 
 THREADS = 5
 
@@ -115,7 +114,7 @@ class Rounds:
     def _wait(self, load: Load) -> None:
         """Some calls, and then a moment more, so that the kill falls anywhere between two of them."""
         load.wait_for_calls(self._rng.choice((20, 100, 300, 700)))
-        time.sleep(self._rng.uniform(0, 0.03))
+        let_pass(self._rng.uniform(0, 0.03), "the kill falls anywhere")
 
     def _kill_server(self) -> None:
         self.kills += 1
@@ -132,12 +131,12 @@ class Rounds:
         sometimes the line is cut in the same way before, and the same server is asked again."""
         if self._rng.random() < 0.7:
             self._proxy.muted = True
-            time.sleep(self._rng.uniform(0.002, 0.03))
+            let_pass(self._rng.uniform(0.002, 0.03), "answers are lost")
             if self._rng.random() < 0.3:
                 self._proxy.off()
                 self._proxy.muted = False
                 self._proxy.on()
-                time.sleep(self._rng.uniform(0.1, 0.5))
+                let_pass(self._rng.uniform(0.1, 0.5), "the client asks again")
 
     def _end_well(self, load: Load) -> bool:
         load.stop()

@@ -12,7 +12,6 @@ import os
 import random
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -23,7 +22,7 @@ from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
 from tests.cluster import VOLUME, Cluster, Process, reach_through
 from tests.integration.tcp_proxy import Proxy
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 TTL_S = 4.0
 
@@ -69,7 +68,7 @@ def errno_of(call: Callable[[], object]) -> int:
 def freeze(process: Process, seconds: float) -> None:
     """Stop it for a while. The time is what is tested: nothing else tells that it has passed."""
     os.kill(process.pid, signal.SIGSTOP)
-    time.sleep(seconds)
+    let_pass(seconds, "the fault lasts")
     os.kill(process.pid, signal.SIGCONT)
 
 

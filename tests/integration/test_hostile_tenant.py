@@ -14,6 +14,7 @@ import pytest
 from hostile_tenant import ATTACKS
 
 from tests.cluster import Cluster
+from tests.waiting import let_pass
 
 pytestmark = [pytest.mark.fuse, pytest.mark.soak]
 
@@ -58,7 +59,7 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
                     waits.append((time.monotonic() - since, since - began))
                 if attacker.poll() is not None:
                     break
-                time.sleep(0.05)
+                let_pass(0.05, "a light load")
         attacks = [json.loads(line) for line in (home / "attacks").read_text().splitlines()]
         elections = term(cluster) - first_term
         waits.sort()

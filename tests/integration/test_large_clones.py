@@ -12,6 +12,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
+from tests.waiting import let_pass_async
 
 FILES = 100_000
 PER_DIRECTORY = 1000
@@ -43,7 +44,7 @@ async def creates(client: MetaClient, parent: int, until: asyncio.Event, name: b
         before = time.perf_counter()
         await make(client, "create", parent, b"%s-%d" % (name, len(taken)))
         taken.append(time.perf_counter() - before)
-        await asyncio.sleep(0.002)
+        await let_pass_async(0.002, "a light load")
     return sorted(taken)
 
 
@@ -52,7 +53,7 @@ async def measure(url: str) -> tuple[list[float], list[float], float, int]:
     client, other = await connect(url, "clones"), await connect(url, "creates")
     top = await fill(client, FILES)
     place = await make(other, "mkdir", other.root, b"beside")
-    await asyncio.sleep(3)  # checkpoints of the filling
+    await let_pass_async(3, "checkpoints of the filling")
     until = asyncio.Event()
     asyncio.get_running_loop().call_later(WINDOW_S, until.set)
     alone = await creates(other, place, until, b"alone")

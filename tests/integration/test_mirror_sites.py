@@ -26,7 +26,7 @@ from keelfs.tls.certificates import make_node
 from tests.cluster import keelfs
 from tests.integration.network_lab import NetworkCluster
 from tests.integration.steady_writer import SteadyWriter
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 CATCH_UP_S = 5.0
 PROMOTION_S = 10.0
@@ -118,7 +118,7 @@ def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequen
             source.lab.cut(one, SOURCE)
     if fault != "cut":
         cluster.kill(name)
-    time.sleep(chance.random() * 2)  # as long as the fault lasts
+    let_pass(chance.random() * 2, "the fault lasts")
     source.lab.heal()
     if fault != "cut":
         cluster.nodes[name].start()

@@ -20,7 +20,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import server_admin_addresses
 from keelfs.protos import admin_pb2
 from tests.cluster import VOLUME, Cluster, keelfs
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 WRITERS = 16
 MIB = 1 << 20
@@ -82,7 +82,7 @@ def run(client: AdminClient, volume: str, mounts: list[Path], limit: int, distur
     def watch() -> None:
         while not done.is_set():
             looks.append(client.quota(whose).bytes_used)
-            time.sleep(0.01)
+            let_pass(0.01, "between samples")
 
     with ThreadPoolExecutor(WRITERS + 2) as threads:
         others = [threads.submit(watch), threads.submit(disturb)]
@@ -125,7 +125,7 @@ def test_a_limit_holds_through_the_loss_of_leaders(home: Path) -> None:
 
         def lose_leaders() -> None:
             for _ in range(2):
-                time.sleep(1)
+                let_pass(1, "between faults")
                 leader = cluster.leader()
                 cluster.kill(leader)
                 cluster.nodes[leader].start()

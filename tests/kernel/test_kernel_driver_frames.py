@@ -24,6 +24,7 @@ from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import Port
+from tests.waiting import let_pass_async
 
 ALL_FLAGS = struct.pack("<IIIII44x", 7, 45, 131072, 0xFFFFFFFF, 0x7FF)
 
@@ -269,7 +270,7 @@ async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_i
     kernel.toy.cut_off = cut_off
     unique = await kernel.tell(Opcode.FLUSH, 1, bytes(24))
     if not cut_off:
-        await asyncio.sleep(0.1)
+        await let_pass_async(0.1, "longer than the grace")
         gate.set_result(None)
     assert protocol.OUT_HEADER.unpack(await kernel.reply()) == (16, -errno.EINTR if cut_off else 0, unique)
 

@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from conftest import LiveMount
+from live_mount import LiveMount
 
 from keelfs.client.operations import OPEN_KILL_PRIV
 from keelfs.fuseclient.kernel.negotiation import DriverOptions

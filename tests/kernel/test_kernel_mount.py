@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from conftest import need_fuse
+from live_mount import need_fuse
 
 from keelfs.base.mount_table import mounted_at
 from keelfs.fuseclient.kernel import mount as m

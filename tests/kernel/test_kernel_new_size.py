@@ -12,17 +12,16 @@ import inspect
 import mmap
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from conftest import DEADLINE_S, LiveMount
+from live_mount import DEADLINE_S, LiveMount
 
 from keelfs.fuseclient.kernel.notify import inval_inode
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 pytestmark = pytest.mark.fuse
 
@@ -125,7 +124,7 @@ def test_a_delayed_file_does_not_delay_others(mnt: LiveMount, file: Path) -> Non
 
 def test_a_program_that_sees_a_new_size_reads_the_new_contents(mnt: LiveMount, file: Path) -> None:
     ino = file.stat().st_ino
-    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: time.sleep(0.02)):
+    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: let_pass(0.02, "the injected delay")):
         for turn, size in enumerate((60_000, 10_000, 20_000, 3, 70_000, 0, 9000), 1):
             contents = bytes([turn]) * size
             change(mnt, ino, contents)

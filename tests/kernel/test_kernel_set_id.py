@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Callable
 
 import pytest
-from conftest import LiveMount
+from live_mount import LiveMount
 
 from keelfs.fuseclient.kernel.mount import MountOptions
 from keelfs.fuseclient.kernel.negotiation import DriverOptions

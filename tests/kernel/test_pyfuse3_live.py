@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from conftest import need_fuse
+from live_mount import need_fuse
 
 from tests.waiting import wait_for
 

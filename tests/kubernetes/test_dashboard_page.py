@@ -14,7 +14,6 @@ from keelfs.csi.secret import Secret, values
 from keelfs.dashboard.logins import sign_login
 from tests.dashboard.served import Visitor
 from tests.kubernetes.harness.namespace import eventually
-from tests.kubernetes.harness.site import LIMIT_S
 from tests.kubernetes.mount_pods import storage_class
 
 pytestmark = pytest.mark.soak
@@ -74,11 +73,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
         with forwarded(kubernetes, release) as text:
             for name, (_, cause) in faults.items():
                 row = re.compile(rf"{name}-pod {namespace.name} (Pending|Running) {re.escape(cause)}")
-                for _ in range(int(LIMIT_S)):
-                    if row.search(page := text(admin, f"/kubernetes?namespace={namespace.name}")):
-                        break
-                    time.sleep(1)
-                assert row.search(page), page
+                eventually(lambda row=row: row.search(text(admin, f"/kubernetes?namespace={namespace.name}")), row.pattern)
             assert re.search(r"shared by claim Running main node\d 1 0", page := text(operator, "/kubernetes?table=mounts")), (
                 page
             )

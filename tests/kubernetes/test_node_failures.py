@@ -16,6 +16,7 @@ from tests.kubernetes.harness.containers import KEELFS, KEELFS_NEXT
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, keelfs_mounts, storage_class, wait_for_event
+from tests.waiting import let_pass
 
 pytestmark = pytest.mark.soak
 
@@ -124,7 +125,7 @@ def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, n
     chaos.progress()
 
     with chaos.phase("no fault"):
-        time.sleep(5)
+        let_pass(5, "the phase lasts")
     with chaos.phase("the worker is killed 20 times"):
         for _ in range(20):
             with chaos.takeover():
@@ -149,7 +150,7 @@ def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, n
     with chaos.phase("the driver is gone for a minute, and the worker is killed"), chaos.without_driver():
         with chaos.takeover():
             chaos.mount.kill(holder=False)
-        time.sleep(60)
+        let_pass(60, "the fault lasts")
     with chaos.phase("holder and worker are killed after the driver's return"), chaos.takeover():
         chaos.mount.kill(holder=True)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from typing import Final
 
@@ -11,6 +10,7 @@ import pytest
 from keelfs.csi.names import MOUNT_LABEL
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
+from tests.waiting import let_pass, wait_for
 
 PODS: Final = 100
 CLAIMS: Final = 4
@@ -50,15 +50,14 @@ def test_a_node_with_a_hundred_pods_hardly_asks_the_api_server(release: Release,
 
     for number in range(PODS):
         namespace.pod(f"p{number}", f"data{number % CLAIMS}", node=_NODE, automountServiceAccountToken=False, hostNetwork=True)
-    while not all(map(is_ready, namespace.list("pod"))):
-        time.sleep(3)
+    wait_for(lambda: all(map(is_ready, namespace.list("pod"))), "all pods", 3600, every_s=3)
     assert audit.since_last(f"{PODS} pods start with {CLAIMS} claims")["create pods"] == CLAIMS
 
-    time.sleep(IDLE_S)
+    let_pass(IDLE_S, "idle pods cause no requests")
     assert not audit.since_last(f"they run for {IDLE_S} s")
 
     release.restart("daemonset/keelfs-node")
-    time.sleep(10)
+    let_pass(10, "the driver's requests are counted")
     assert audit.since_last("the driver restarts, and does its hourly chores").total() <= CLAIMS + 8
 
     namespace.kubectl("delete", "pods", "--all", "--wait=false")

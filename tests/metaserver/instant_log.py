@@ -21,10 +21,12 @@ class InstantLog:
         self._state = state
         self._index = 0
         self.error: Exception | None = None
+        self.failures = 0
         self.applied: list[object] = []
 
     def submit(self, payload, hint, done):
         if self.error is not None:
+            self.failures += 1
             done(self.error)
             return
         self._index += 1

@@ -23,7 +23,7 @@ from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.marks import MARKS_MAX, WAITING_MAX
 from keelfs.metaserver.store.memory_store import MemoryStore
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 DEADLINE_S = 60.0
 Writes = list[tuple[bytes, bytes | None]]
@@ -143,7 +143,7 @@ async def test_captures_and_marks_during_checkpoints_are_exact(layered: Node) ->
         node.apply(60)
         checkpoint = asyncio.create_task(node.checkpointer.checkpoint_now())
         node.apply(node.rng.randrange(10))
-        await asyncio.sleep(node.rng.choice([0, 0.0005, 0.002]))
+        await let_pass_async(node.rng.choice([0, 0.0005, 0.002]), "the capture hits any step of the checkpoint")
         node.apply(3)
         marks.append(node.mark())
         capture = await node.applier.capture()
@@ -308,7 +308,7 @@ async def test_installing_waits_for_a_checkpoint_and_none_runs_meanwhile(
     checkpoint_gate.set()
     assert await checkpoint == 30
     again = asyncio.create_task(layered.checkpointer.checkpoint_now())
-    await asyncio.sleep(0.01)
+    await let_pass_async(0.01, "the checkpoint must not end")
     assert not again.done()
     assert pairs_of(layered.store) == layered.model, "queries are answered from the old state until the new one is there"
     gate.set()

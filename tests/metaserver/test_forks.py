@@ -7,7 +7,7 @@ import errno
 import itertools
 import shutil
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 N1 = complete(name="n1", listen="127.0.0.1:100")
 COUNT = 1 << 16
@@ -42,13 +43,6 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.data.store_watch.INTERVAL_S", 0.02)
     monkeypatch.setattr(owner_watch, "INTERVAL_S", 0.02)
     monkeypatch.setattr(owner_watch, "REPORTING_S", 0.02)
-
-
-async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
-    until_s = time.monotonic() + 30
-    while not await condition():
-        assert time.monotonic() < until_s
-        await asyncio.sleep(0.02)
 
 
 async def ask(site: Harness, call: Callable[[AdminClient], Any]) -> Any:
@@ -77,7 +71,7 @@ async def save(site: Harness, file: Path) -> None:
 @asynccontextmanager
 async def node(data: Path) -> AsyncIterator[Harness]:
     async with serving(data, volume=False, name="n1", peer_listen="127.0.0.1:0") as site:
-        await eventually(lambda: asyncio.sleep(0, site.server.leader_state))
+        await until(lambda: site.server.leader_state)
         yield site
 
 
@@ -165,7 +159,7 @@ async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claim
         peer, neighbour = await site.peer(), await site.peer(volume="other")
         await peer.create(b"kept")
         take_over(tmp_path)
-        await eventually(lambda: is_refused(peer))
+        await until(lambda: is_refused(peer))
         assert "its store belongs to volume 'vol' of cluster 'other'" in (await peer.unlink(b"kept")).detail
         assert "volume 'vol' accepts no writes" in await problems(site)
         assert not (await peer.lookup(b"kept")).errno
@@ -188,7 +182,7 @@ async def test_a_store_in_trouble_is_no_takeover(tmp_path: Path, trouble: str, m
         else:
             (tmp_path / "objects" / ownership.record_key("vol")).write_text("<html>")
         peer = await site.peer()
-        await eventually(lambda: asyncio.sleep(0, len(looks) > 3))
+        await until(lambda: len(looks) > 3)
         assert not await is_refused(peer)
 
 
@@ -226,10 +220,10 @@ async def test_a_mount_notices_a_takeover_if_the_servers_have_no_keys(tmp_path: 
             watch = asyncio.create_task(owner_watch.watch_owner(meta, store, "vol"))
             try:
                 take_over(tmp_path)
-                await eventually(cannot_write)
+                await until(cannot_write)
                 assert f"reported by session {meta.session_id}" in await problems(site)
                 await claim(site)
-                await eventually(can_write)
+                await until(can_write)
             finally:
                 await cancel_all([watch])
                 await meta.close()

@@ -24,7 +24,7 @@ from keelfs.metaserver.session.turns import SHARED, Lane, Share
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, Deframer, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 DEADLINE_S = 60.0
 ATTACH = framed(pb.ClientFrame(attach=pb.Attach(volume="v")).SerializeToString())
@@ -413,7 +413,7 @@ async def test_a_half_open_connection_is_given_up(sent: bytes) -> None:
 async def test_an_attached_stream_is_not_given_up() -> None:
     async with listening(PortLimits(opening_s=1.0)) as port:
         raw = await port.attached()
-        await asyncio.sleep(1.2)  # longer than an opening may take
+        await let_pass_async(1.2, "longer than an opening may take")
         raw.send(ask(1))
         assert (await raw.next()) is not None
 

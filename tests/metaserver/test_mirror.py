@@ -29,7 +29,7 @@ from keelfs.metaserver.session import lease_period
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from keelfs.protos.lease_times import LEASE_MAX_S
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -412,7 +412,7 @@ async def test_the_other_mirrors_learn_where_the_new_owner_has_its_data(tmp_path
                 told = changelog_pb2.CopyReport(store="file:///one", data_index=at.index, data_ns=at.now_ns)
                 with contextlib.suppress(grpc.aio.AioRpcError):
                     await stub.Copied(told)
-                await asyncio.sleep(0.01)
+                await let_pass_async(0.01, "between reports")
 
         copying = asyncio.create_task(copy_all())
         await until(lambda: mirror.find(one.server.store).store.whole)

@@ -26,6 +26,7 @@ from stream_peer import Peer, serving
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, meta_pb2
 from tests.integration.tcp_proxy import Proxy
+from tests.waiting import let_pass_async
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 DEADLINE_S = 60.0
@@ -87,7 +88,7 @@ class Mount:
                     return (await self._peer.ask([request]))[0]
                 except Disconnected:
                     self._peer = None
-                    await asyncio.sleep(0.02)
+                    await let_pass_async(0.02, "between connections")
 
 
 class Model:
@@ -164,7 +165,7 @@ async def work(source: Site, copy: Site, far: Site, tmp_path: Path, chance: rand
         for _ in range(steps):
             mount = chance.choice(mounts)
             changing = asyncio.create_task(model.change(mount, chance))
-            await asyncio.sleep(chance.random() * 0.005)
+            await let_pass_async(chance.random() * 0.005, "the fault hits any step of the change")
             match chance.randrange(12):
                 case 0:
                     await source.stop()

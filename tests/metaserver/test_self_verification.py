@@ -12,7 +12,7 @@ import pytest
 from keelfs.metaserver.replica.self_verification import JITTER, MARKER, SelfVerification
 from keelfs.raft.api import PeerProgress
 from keelfs.raft.errors import NotLeader
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -60,30 +60,26 @@ def made(cluster, leads=lambda: True, interval_s=0.001):
     return SelfVerification(Applier(), cluster, "n1", leads, random.Random(1), interval_s)
 
 
-async def run_for(verification, condition, rounds=400):
-    """Whether `condition` came true while it ran."""
+async def run_during(verification, waiting):
     task = asyncio.create_task(verification.run())
-    for _ in range(rounds):
-        if condition():
-            break
-        await asyncio.sleep(0.001)
+    await waiting
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    return condition()
 
 
 async def test_a_leader_logs_a_marker_again_and_again():
     cluster = Cluster()
-    assert await run_for(made(cluster), lambda: len(cluster.markers) >= 3)
+    await run_during(made(cluster), until(lambda: len(cluster.markers) >= 3))
     assert set(cluster.markers) == {MARKER}
 
 
 async def test_a_refusal_is_tried_again():
     cluster = Cluster(refusing=True)
     verification = made(cluster)
-    assert not await run_for(verification, lambda: cluster.markers, rounds=20)
+    await run_during(verification, let_pass_async(0.03, "some attempts are refused"))
+    assert not cluster.markers
     cluster.refusing = False
-    assert await run_for(verification, lambda: cluster.markers)
+    await run_during(verification, until(lambda: cluster.markers))
 
 
 @pytest.mark.parametrize(
@@ -96,7 +92,8 @@ async def test_a_refusal_is_tried_again():
     ids=["a follower", "nobody in reach", "nobody else"],
 )
 async def test_a_node_without_another_voter_in_reach_logs_no_marker(cluster, leads):
-    assert not await run_for(made(cluster, lambda: leads), lambda: cluster.markers, rounds=30)
+    await run_during(made(cluster, lambda: leads), let_pass_async(0.04, "many intervals"))
+    assert not cluster.markers
 
 
 async def test_every_node_reports_what_it_digests_at_its_own_markers_only():

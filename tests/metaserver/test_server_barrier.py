@@ -8,6 +8,7 @@ import pytest
 
 from keelfs.metaserver.replica.read_barrier import ROUNDS_MAX, Barrier, NoQuorum
 from keelfs.raft.errors import NotLeader
+from tests.waiting import let_pass_async
 
 
 class Rounds:
@@ -83,7 +84,7 @@ async def test_a_round_expires_after_an_earlier_one_was_answered_and_its_late_an
     barrier.wait(lambda error: None)
     await turns()
     rounds.open[0](1)
-    await asyncio.sleep(0.01)  # so that the timer of the first round fires too early for the second
+    await let_pass_async(0.01, "the timer of the first round fires too early for the second")
     barrier.wait(rounds.tell("b"))
     with pytest.raises(NoQuorum):
         await barrier.reached()

@@ -17,6 +17,7 @@ from keelfs.metaserver.background import clones as module
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.raft.errors import OutcomeUnknown
+from tests.waiting import let_pass_async
 
 ENFORCED = Cred(0, 0, (), True)
 
@@ -208,7 +209,7 @@ async def test_a_view_that_lives_for_too_long_ends_the_clone():
     bench.allowed = asyncio.Semaphore(0)
     answer = bench.clone()
     for _ in range(5):
-        await asyncio.sleep(0.001)
+        await let_pass_async(0.001, "the view expires")
     bench.go_on()
     assert (await answer).errno == errno.ETIMEDOUT
     await settle(lambda: not bench.staged)

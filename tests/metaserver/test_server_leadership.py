@@ -17,7 +17,7 @@ from keelfs.metaserver.port.health import CLIENTS
 from keelfs.metaserver.port.ports import ADMIN_SERVICE
 from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.meta_pb2 import End
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
@@ -202,7 +202,7 @@ async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_t
         async with asyncio.timeout(60):
             while len(leader_state.sessions) == 2:  # the second one never comes back
                 await back.send(meta_pb2.ClientFrame())
-                await asyncio.sleep(0.02)
+                await let_pass_async(0.02, "between pings")
         assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno  # held
         await back.send(meta_pb2.ClientFrame(released=[ino]))
         await until(lambda: leader_state.orphans.count == 0)

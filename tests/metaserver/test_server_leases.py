@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mirrored import until
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
 from keelfs.core import entry as ops
@@ -26,6 +25,7 @@ from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
+from tests.waiting import until
 
 USER = pb.Cred(uid=0, gid=0, enforce=True)
 

@@ -202,7 +202,7 @@ async def test_reaping_waits_out_a_log_that_fails():
         parts.bench.log.error = OutcomeUnknown("disk gone")
         parts.holds.release(parts.session, [ino])
         await settle(lambda: parts.orphans.is_reaping(ino))
-        await asyncio.sleep(0.01)
+        await until(lambda: parts.bench.log.failures)
         assert parts.exists(ino)
         assert parts.orphans.count == 1
         parts.bench.log.error = None

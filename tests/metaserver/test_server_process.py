@@ -17,6 +17,7 @@ from stream_peer import Harness, ino_of
 from keelfs.core import reads
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protos import meta_pb2
+from tests.waiting import let_pass_async
 
 
 class Process:
@@ -101,10 +102,9 @@ def test_a_damaged_store(tmp_path):
 async def test_a_second_signal_does_not_cut_the_stop_short(tmp_path):
     process = await asyncio.to_thread(Process, tmp_path)
     made = await process.harness().make_volume()
-    process.process.send_signal(signal.SIGTERM)
     while process.process.poll() is None:
         process.process.send_signal(signal.SIGTERM)
-        await asyncio.sleep(0.001)
+        await let_pass_async(0.001, "signals arrive at every step of the stop")
     process.wait()
     store = LmdbStore.open(tmp_path / "state", create=False)
     try:

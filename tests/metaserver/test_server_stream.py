@@ -12,6 +12,7 @@ from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.attr_layout import ATTR
 from keelfs.protos.meta_pb2 import End
+from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -76,7 +77,7 @@ async def test_empty_frames_keep_a_session_alive(tmp_path):
         end = asyncio.get_running_loop().time() + 1.2
         while asyncio.get_running_loop().time() < end:
             await peer.send(meta_pb2.ClientFrame())
-            await asyncio.sleep(0.05)
+            await let_pass_async(0.05, "between pings")
         assert not (await peer.create(b"f")).errno
         assert not peer.notes
 
@@ -211,10 +212,10 @@ async def test_after_a_restart_nothing_is_reaped_until_all_are_back(tmp_path):
 
 
 async def _gone(peer, ino):
-    deadline = asyncio.get_running_loop().time() + 60
-    while (await peer.read(getattr=meta_pb2.GetAttr(ino=ino))).errno != errno.ENOENT:
-        assert asyncio.get_running_loop().time() < deadline, "never reaped"
-        await asyncio.sleep(0.01)
+    async def is_reaped():
+        return (await peer.read(getattr=meta_pb2.GetAttr(ino=ino))).errno == errno.ENOENT
+
+    await until(is_reaped, "the inode to be reaped")
 
 
 # --- exactly once ---------------------------------------------------------------------------------------------------

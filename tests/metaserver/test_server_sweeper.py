@@ -16,7 +16,7 @@ from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.errors import OutcomeUnknown
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 HOUR_S = 3600
 DAY_S = 86400
@@ -139,7 +139,7 @@ async def test_old_trash_goes_by_the_logs_time_and_the_next_leader_goes_on(monke
         _, files = await make_tree(parts, 9)
         await remove(parts, for_good=False)
         bench.now_s += DAY_S
-        await asyncio.sleep(0.01)
+        await let_pass_async(0.01, "some sweeps, which must take nothing")
         assert all(parts.nlink(ino) == 1 for ino in files), "lost before its time"
         bench.now_s += HOUR_S
         await settle(lambda: parts.nlink(files[0]) is None)
@@ -159,7 +159,7 @@ async def test_a_step_that_the_log_refuses_is_tried_again():
         await make_tree(parts, 3)
         await remove(parts)
         parts.bench.log.error = OutcomeUnknown("later")
-        await asyncio.sleep(0.01)
+        await until(lambda: parts.bench.log.failures)
         parts.bench.log.error = None
         await until(lambda: parts.inodes == 1)
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import errno
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -23,19 +23,11 @@ from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster, join_cluster
+from tests.waiting import until
 
 #: Small files, and nothing kept beyond what the state lacks, so that state images happen.
 RAFT_LOG = RaftLogOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)
 TIMING = Timing(heartbeat_s=0.05, election_min_s=0.6, election_max_s=1.2)
-
-
-async def until(condition: Callable[[], object], what: str, deadline_s: float = 60.0) -> None:
-    try:
-        async with asyncio.timeout(deadline_s):
-            while not condition():  # noqa: ASYNC110  # any condition, of any thread
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        raise AssertionError(f"not within {deadline_s:g} s: {what}") from None
 
 
 class ListCapture:
@@ -154,15 +146,17 @@ class Cluster:
 
     async def add(self, node: Node) -> None:
         await self.leader().up.change(lambda now: members.add(now, node.member))
-        async with asyncio.timeout(30):
-            while True:
-                try:
-                    await self.leader().up.change(lambda now: members.promote(now, node.name))
-                    return
-                except Refused as refused:
-                    if refused.errno not in (errno.EBUSY, errno.EAGAIN):
-                        raise
-                    await asyncio.sleep(0.02)
+
+        async def promoted() -> bool:
+            try:
+                await self.leader().up.change(lambda now: members.promote(now, node.name))
+            except Refused as refused:
+                if refused.errno not in (errno.EBUSY, errno.EAGAIN):
+                    raise
+                return False
+            return True
+
+        await until(promoted, f"the promotion of {node.name}")
 
     def leader(self) -> Node:
         return next(node for node in self.nodes.values() if node.replicator is not None and node.replicator.leading)
@@ -173,13 +167,15 @@ class Cluster:
 
     async def propose(self, payload: bytes) -> int:
         """By whoever leads, until it is certain; the payloads are all different, so a double shows."""
-        async with asyncio.timeout(30):
-            while True:
-                node = await self.elect()
-                with contextlib.suppress(NotLeader):
-                    result: int = await node.up.propose(payload)
-                    return result
-                await asyncio.sleep(0.01)
+        results: list[int] = []
+
+        async def accepted() -> bool:
+            with contextlib.suppress(NotLeader):
+                results.append(await (await self.elect()).up.propose(payload))
+            return bool(results)
+
+        await until(accepted, "a leader to accept the proposal")
+        return results[0]
 
     async def even(self) -> None:
         """Until all that run have applied the same."""

@@ -29,6 +29,7 @@ from keelfs.raft.peer.peer_transport import HelloState, PeerLimits, PeerTranspor
 from keelfs.raft.peer.peer_wire import PREFIX, decode, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles
+from tests.waiting import until
 
 CLUSTER = "5a2b0000-0000-4000-8000-000000000001"
 DIRECTORY = "/node"
@@ -71,13 +72,6 @@ def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Any:
 
 def incarnation(name: str, disk: int = 1) -> str:
     return str(uuid.UUID(bytes=name.encode().ljust(15, b"\0") + bytes([disk])))
-
-
-async def until(condition: Callable[[], Any], what: str = "the condition") -> None:
-    deadline = time.monotonic() + PATIENT
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} did not come true within {PATIENT} s"
-        await asyncio.sleep(0.002)
 
 
 @dataclass

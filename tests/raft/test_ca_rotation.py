@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peer_nodes import Node, certificates, meet, on_both_loops, until
+from peer_nodes import Node, certificates, meet, on_both_loops
 
 from keelfs.tls.ca_rotation import add_ca, drop_ca, reissue
 from keelfs.tls.certificates import CertificateError, describe, describe_all, make_ca, make_client
 from keelfs.tls.contexts import Contexts, TlsFiles
+from tests.waiting import until
 
 
 def contents(directory: Path) -> dict[str, bytes]:

@@ -12,9 +12,10 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from cluster_in_process import TIMING, Cluster, Node, until
+from cluster_in_process import TIMING, Cluster, Node
 
 from keelfs.raft import membership as members
 from keelfs.raft.cluster import ClusterReplicator
@@ -23,6 +24,7 @@ from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationEr
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.sync_policy import FixedPolicy
+from tests.waiting import let_pass, let_pass_async, until
 
 
 @pytest.fixture
@@ -252,13 +254,13 @@ async def test_what_is_proposed_during_a_sync_is_flushed_at_its_end(tmp_path: Pa
     try:
         await cluster.found(1)
         leader = cluster.leader().up
-        leader._node.tick = lambda: 3600.0  # type: ignore[method-assign]
-        await asyncio.sleep(2 * TIMING.heartbeat_s)
+        leader._node.tick = last_tick = Mock(return_value=3600.0)  # type: ignore[method-assign]
+        await until(lambda: last_tick.called, "the last heartbeat")
         hold = _held_sync(leader)
         first = leader.propose(b"first")
         await until(lambda: leader.busy, "a thread syncs")
         second = leader.propose(b"second")
-        await asyncio.sleep(0.01)
+        await let_pass_async(0.01, "the sync is slow")
         hold.set()
         assert list(await asyncio.wait_for(asyncio.gather(first, second), 5)) == [1, 2]
     finally:
@@ -282,12 +284,12 @@ async def test_a_node_that_was_stopped_during_a_sync_does_nothing_more(tmp_path:
     await until(lambda: leader.busy and leader._inputs, "the timer has fired during a sync")
     leader._fail_all("no time is left")
     stopping = asyncio.create_task(cluster.stop())
-    await asyncio.sleep(TIMING.heartbeat_s)
+    await until(lambda: leader._closed, "the stop to begin")
     hold.set()
     await stopping
     assert isinstance(call.exception(), Stopped)
     seen = next(ticks)
-    await asyncio.sleep(4 * TIMING.heartbeat_s)
+    await let_pass_async(4 * TIMING.heartbeat_s, "no timer may fire")
     assert next(ticks) == seen + 1
 
 
@@ -360,7 +362,7 @@ async def test_a_long_backlog_leaves_the_loop_to_others_whatever_arrives_meanwhi
         apply = node.machine.apply
 
         def slow(*entry: Any) -> Any:
-            time.sleep(0.002)
+            let_pass(0.002, "a slow state machine")
             return apply(*entry)
 
         node.machine.apply = slow  # type: ignore[method-assign]
@@ -402,7 +404,7 @@ async def test_a_proposal_made_during_a_sync_is_in_the_next_one(slow_disk: tuple
     first = node.up.propose(b"first")
     await until(lambda: node.up.busy, "a sync runs")
     second = node.up.propose(b"second")
-    await asyncio.sleep(0.01)
+    await let_pass_async(0.01, "the sync is slow")
     ready.set()
     assert await asyncio.wait_for(asyncio.gather(first, second), 10) == [1, 2]
 
@@ -412,7 +414,7 @@ async def test_an_image_cancelled_during_a_sync_does_not_stop_the_node(slow_disk
     first = node.up.propose(b"first")
     await until(lambda: node.up.busy, "a sync runs")
     saving = asyncio.create_task(node.up.save_image())
-    await asyncio.sleep(0.01)
+    await until(lambda: node.up._inputs, "the image to wait for the sync")
     saving.cancel()
     await asyncio.wait([saving])
     ready.set()

@@ -6,8 +6,6 @@ import asyncio
 import errno
 import random
 import threading
-import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -19,6 +17,7 @@ from keelfs.raft.log.identity import load_or_create
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.sync_policy import FixedPolicy, SyncPolicy
 from keelfs.raft.log.wal import WalOptions
+from tests.waiting import until
 
 DIRECTORY = "/node"
 DEADLINE_S = 60
@@ -80,13 +79,6 @@ async def started(disk: FaultyDisk, state: Counter, options: LocalOptions = DEFA
     replicator = make(disk, state, options, **more)
     await replicator.start()
     return replicator
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
-        await asyncio.sleep(0.001)
 
 
 async def test_proposals_that_arrive_during_a_sync_share_the_next_one() -> None:

@@ -25,7 +25,6 @@ from peer_nodes import (
     incarnation,
     meet,
     on_both_loops,
-    until,
 )
 
 from keelfs.raft.consensus import messages as m
@@ -35,6 +34,7 @@ from keelfs.raft.peer.peer_admission import Reason, belongs
 from keelfs.raft.peer.peer_transport import HelloState
 from keelfs.tls.certificates import CertificateError, make_ca, make_node
 from keelfs.tls.contexts import TlsFiles
+from tests.waiting import let_pass_async, until
 
 UUID = "0b7b2a54-5a2b-4a10-8f6c-6f2a0d3a7a11"
 
@@ -153,7 +153,7 @@ async def test_a_node_with_the_certificates_of_another_cluster_hears_it_in_its_o
     a.knows([a, b])
     b.knows([a, b])
     await until(lambda: "node n2" in caplog.text and "certificate" in caplog.text)
-    await asyncio.sleep(0.1)
+    await let_pass_async(0.1, "more attempts, which must log nothing")
     assert not a.events
     assert not b.events
     assert len(caplog.records) <= 4, "it is said again with every attempt"

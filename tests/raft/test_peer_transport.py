@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from peer_nodes import CLUSTER, PATIENT, QUICK, Node, Stranger, certificates, close, incarnation, meet, on_both_loops, until
+from peer_nodes import CLUSTER, PATIENT, QUICK, Node, Stranger, certificates, close, incarnation, meet, on_both_loops
 
 from keelfs.admin.node.embedded import free_ports
 from keelfs.raft.consensus import messages as m
@@ -26,6 +26,7 @@ from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming
 from keelfs.raft.peer.peer_transport import PeerLimits, join_address, split_address
 from keelfs.tls.contexts import TlsFiles
+from tests.waiting import until
 
 Files = dict[str, TlsFiles | None]
 

@@ -21,6 +21,7 @@ from keelfs.raft.log.record import PAYLOAD_MAX
 from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy
 from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster
+from tests.waiting import until
 
 Make = Callable[[Path, StateMachine], Replicator]
 
@@ -36,12 +37,14 @@ def cluster_of_one(path: Path, state: StateMachine) -> Replicator:
 
 async def ready(replicator: Replicator) -> None:
     """Until it takes proposals and has replayed its log."""
-    async with asyncio.timeout(30):
-        while True:
-            with contextlib.suppress(NotLeader):
-                await replicator.read_barrier()
-                return
-            await asyncio.sleep(0.01)
+
+    async def leads() -> bool:
+        with contextlib.suppress(NotLeader):
+            await replicator.read_barrier()
+            return True
+        return False
+
+    await until(leads, "the replicator to lead")
 
 
 REPLICATORS: dict[str, Make] = {

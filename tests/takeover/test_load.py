@@ -21,6 +21,7 @@ import pytest
 from tests.cluster import Cluster
 from tests.integration import crash_model
 from tests.takeover.held import Held, mounted, require_clean
+from tests.waiting import let_pass
 
 ROOT: Final = Path(__file__).parents[2]
 THREADS: Final = 2
@@ -109,7 +110,7 @@ def work_while_killed(mount: Held, kills: int, halfway: Callable[[], None] = lam
         with contextlib.ExitStack() as stack:
             stack.callback(programs.stop.set)
             for kill in range(kills):
-                time.sleep(random.uniform(0, 0.5))
+                let_pass(random.uniform(0, 0.5), "the kill falls anywhere")
                 mount.crash()
                 if kill == kills // 2:
                     halfway()

@@ -18,6 +18,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
 from tests.fsck import large_state
 from tests.integration.test_many_inodes import make_files
+from tests.waiting import let_pass_async
 
 COUNT = int(os.environ.get("KEELFS_FSCK_INODES", "1000000"))
 
@@ -32,7 +33,7 @@ async def delays(url: str, child: subprocess.Popen[str] | None, steps: int = 500
             started = time.perf_counter()
             await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=name, mode=0o755)))
             found.append((time.perf_counter() - started) * 1000)
-            await asyncio.sleep(0.01)
+            await let_pass_async(0.01, "a light load")
     finally:
         await client.close()
     return sorted(found)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import builtins
 import subprocess
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -15,17 +14,14 @@ import yaml
 from tests.kubernetes.harness.api import Api, Json, Refused
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.site import LIMIT_S, Site
+from tests.waiting import wait_for
 
 T = TypeVar("T")
 
 
 def eventually(condition: Callable[[], T | None], what: str, limit_s: float = LIMIT_S) -> T:
     """The first true result of `condition`."""
-    deadline_s = time.monotonic() + limit_s
-    while not (found := condition()):
-        assert time.monotonic() < deadline_s, f"waited {limit_s} s for {what}"
-        time.sleep(0.2)
-    return found
+    return wait_for(condition, what, limit_s, every_s=0.2)
 
 
 def is_ready(item: Json) -> bool:
