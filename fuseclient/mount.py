@@ -23,6 +23,7 @@ from urllib.parse import unquote, urlsplit
 import uvloop
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.client.assembly import (
     CONSISTENCY,
@@ -87,8 +88,6 @@ OPTIONS: Final = {
     "nonempty": ("nonempty", True),
 }
 
-#: The exit code if not everything could be stored (keelfs/base/exit_codes.py).
-EXIT_LOST: Final = 3
 
 log = get_logger(__name__)
 
@@ -127,7 +126,9 @@ class MountConfig(ClientConfig):
         unknown = [option for option in self.options if option not in OPTIONS]
         if unknown:
             known = ", ".join(sorted(OPTIONS))
-            raise ClientError(f"there is no mount option {', '.join(unknown)}; the options are {known}", exit_code=2)
+            raise ClientError(
+                f"there is no mount option {', '.join(unknown)}; the options are {known}", exit_code=ExitCode.USAGE
+            )
         # Only root, or /etc/fuse.conf, can give other users access to a mount.
         chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0}
         chosen.update(OPTIONS[option] for option in self.options)
@@ -139,11 +140,15 @@ class MountConfig(ClientConfig):
 def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
     """Mount, serve until unmounted, and return the exit code. Calls `ready` once the mount answers. Raises ClientError."""
     if config.driver not in _DRIVERS:
-        raise ClientError(f"there is no driver {config.driver!r}; use {' or '.join(_DRIVERS)}", exit_code=2)
+        raise ClientError(f"there is no driver {config.driver!r}; use {' or '.join(_DRIVERS)}", exit_code=ExitCode.USAGE)
     if config.consistency not in CONSISTENCY:
-        raise ClientError(f"--consistency {config.consistency!r} is not one of {', '.join(CONSISTENCY)}", exit_code=2)
+        raise ClientError(
+            f"--consistency {config.consistency!r} is not one of {', '.join(CONSISTENCY)}", exit_code=ExitCode.USAGE
+        )
     if config.passthrough_bytes and config.driver != "kernel":
-        raise ClientError(f"--passthrough does not work with --driver {config.driver}; remove one of them", exit_code=2)
+        raise ClientError(
+            f"--passthrough does not work with --driver {config.driver}; remove one of them", exit_code=ExitCode.USAGE
+        )
     options = config.mount_options()
     if config.mounts:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
@@ -155,7 +160,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
     async with contextlib.AsyncExitStack() as stack:
         with contextlib.nullcontext() if config.worker is None else config.worker.keeping_session():
             files = await _serve_parts(config, options, ready, stack)
-    return EXIT_LOST if files.has_lost else 0
+    return ExitCode.PARTIAL if files.has_lost else ExitCode.OK
 
 
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
@@ -180,7 +185,15 @@ async def _serve_parts(
     options = config.mount_options()
     if config.mounts:
         _require_outside(config, meta.settings)
-    parts = await start_data_path(config, meta, stack, os.fspath(config.mountpoint), read_only=options.read_only, is_proven=worker is not None and worker.is_proven, write_log=None if worker is None else worker.journal.writes.file)
+    parts = await start_data_path(
+        config,
+        meta,
+        stack,
+        os.fspath(config.mountpoint),
+        read_only=options.read_only,
+        is_proven=worker is not None and worker.is_proven,
+        write_log=None if worker is None else worker.journal.writes.file,
+    )
     store, data, room, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, room)
@@ -272,7 +285,7 @@ def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
             raise ClientError(
                 f"cannot mount on {config.mountpoint}: the mount would hide {path}, which holds {what}. Choose another "
                 "directory",
-                exit_code=2,
+                exit_code=ExitCode.USAGE,
             )
 
 

@@ -6,6 +6,7 @@ import ipaddress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.exit_codes import ServerExitCode
 from keelfs.metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
@@ -13,13 +14,6 @@ if TYPE_CHECKING:
 
     from keelfs.metaserver.buckets import Buckets
     from keelfs.tls.contexts import TlsFiles
-
-EXIT_FAILURE: Final = 1
-EXIT_CONFIG: Final = 2
-EXIT_ADDRESS: Final = 3  # an address cannot be listened on
-EXIT_DATA: Final = 4  # the data directory cannot be used: locked, denied, full
-EXIT_CORRUPT: Final = 5  # the log or the store is damaged
-
 
 #: The directory of the admin port's Unix sockets in the data directory, and the dashboard's socket there.
 SOCKETS: Final = "admin"
@@ -31,7 +25,7 @@ LOG_SEGMENT_MIN: Final = 64 << 10
 class ServerError(MetaserverError):
     """The server cannot start or continue. The message is one complete line for the operator: what, why, and what to do."""
 
-    def __init__(self, message: str, exit_code: int = EXIT_FAILURE) -> None:
+    def __init__(self, message: str, exit_code: int = ServerExitCode.FAILURE) -> None:
         super().__init__(message)
         self.exit_code = exit_code
 
@@ -86,23 +80,23 @@ class ServerConfig:
                     f"--{name} {address} is reachable from other machines, and traffic is not encrypted: give the node "
                     "certificates (--tls-ca, --tls-cert, --tls-key), listen on 127.0.0.1, or pass --insecure if you trust the "
                     "network",
-                    EXIT_CONFIG,
+                    ServerExitCode.CONFIG,
                 )
         advertised = {"client": self.advertise_client, "admin": self.advertise_admin, "peer": self.advertise_peer}
         for name, address in advertised.items():
             if address and split_address(f"advertise-{name}", address)[1] == 0:
-                raise ServerError(f"--advertise-{name} {address}: others need a port that is not 0", EXIT_CONFIG)
+                raise ServerError(f"--advertise-{name} {address}: others need a port that is not 0", ServerExitCode.CONFIG)
         for name in ("session_ttl_s", "sessions_max", "in_flight_max", "wait_max_s"):
             if (value := getattr(self, name)) <= 0:
-                raise ServerError(f"{name} must be greater than 0, not {value}", EXIT_CONFIG)
+                raise ServerError(f"{name} must be greater than 0, not {value}", ServerExitCode.CONFIG)
         if min(self.delete_delay_s, self.reserve_bytes, self.verify_interval_s, self.log_retain_bytes) < 0:
             wrong = "delete_delay_s, reserve_bytes, verify_interval_s and log_retain_bytes must not be negative"
-            raise ServerError(wrong, EXIT_CONFIG)
+            raise ServerError(wrong, ServerExitCode.CONFIG)
         if min(self.changelog_bytes, self.changelog_keep_s, self.mirror_retention_s) < 0:
             wrong = "changelog_bytes, changelog_keep_s and mirror_retention_s must not be negative"
-            raise ServerError(wrong, EXIT_CONFIG)
+            raise ServerError(wrong, ServerExitCode.CONFIG)
         if self.log_segment_bytes < LOG_SEGMENT_MIN:
-            raise ServerError(f"log_segment_bytes must be at least {LOG_SEGMENT_MIN}", EXIT_CONFIG)
+            raise ServerError(f"log_segment_bytes must be at least {LOG_SEGMENT_MIN}", ServerExitCode.CONFIG)
 
 
 def split_address(name: str, address: str) -> tuple[str, int]:
@@ -110,7 +104,7 @@ def split_address(name: str, address: str) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ServerError(f"--{name} {address}: not an address; write host:port, as in 127.0.0.1:7420", EXIT_CONFIG)
+        raise ServerError(f"--{name} {address}: not an address; write host:port, as in 127.0.0.1:7420", ServerExitCode.CONFIG)
     return host, int(port)
 
 

@@ -34,6 +34,7 @@ import uvloop
 
 from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import configure_logs, get_logger
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState
@@ -48,7 +49,7 @@ from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
-from keelfs.metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, EXIT_CORRUPT, EXIT_DATA, EXIT_FAILURE, ServerConfig, ServerError
+from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.leader.leader_state import ServerResources
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
@@ -92,27 +93,27 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
         case ServerError():
             return error
         case LogCorrupt() | StoreCorrupt() | StoreVersion():
-            return ServerError(f"the data in {config.data_dir} cannot be used: {error}", EXIT_CORRUPT)
+            return ServerError(f"the data in {config.data_dir} cannot be used: {error}", ServerExitCode.CORRUPT)
         case EntryFailed():
-            return ServerError(str(error), EXIT_CORRUPT)
+            return ServerError(str(error), ServerExitCode.CORRUPT)
         case Diverged():
             advice = "remove it from the cluster, and add it again with an empty directory"
-            return ServerError(f"this node must not continue: {error}; {advice}", EXIT_CORRUPT)
+            return ServerError(f"this node must not continue: {error}; {advice}", ServerExitCode.CORRUPT)
         case StoreBusy():
             end = f"stop it with: keelfs stop {shlex.quote(os.fspath(config.data_dir))}"
-            return ServerError(f"a server runs there already: {error}; {end}", EXIT_DATA)
+            return ServerError(f"a server runs there already: {error}; {end}", ServerExitCode.DATA)
         case StoreError():
-            return ServerError(f"the data directory cannot be used: {error}", EXIT_DATA)
+            return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)
         case OSError() if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
             where = config.peer_listen
-            return ServerError(f"cannot listen on {where} (--peer): {error.strerror or error}", EXIT_ADDRESS)
+            return ServerError(f"cannot listen on {where} (--peer): {error.strerror or error}", ServerExitCode.ADDRESS)
         case OSError() if error.errno in (errno.EBUSY, errno.EAGAIN):
-            return ServerError(f"the data directory {config.data_dir} is in use by another server", EXIT_DATA)
+            return ServerError(f"the data directory {config.data_dir} is in use by another server", ServerExitCode.DATA)
         case OSError():
             name = error.filename or config.data_dir
-            return ServerError(f"the data directory cannot be used: {name}: {error.strerror or error}", EXIT_DATA)
+            return ServerError(f"the data directory cannot be used: {name}: {error.strerror or error}", ServerExitCode.DATA)
         case _:
-            return ServerError(f"the server failed: {type(error).__name__}: {error}", EXIT_FAILURE)
+            return ServerError(f"the server failed: {type(error).__name__}: {error}", ServerExitCode.FAILURE)
 
 
 class Server:
@@ -278,7 +279,9 @@ class Server:
             if member.incarnation != node_id:
                 continue
             if member.name != config.name:
-                raise ServerError(f"{config.data_dir} is node {member.name!r} of its cluster, not {config.name!r}", EXIT_CONFIG)
+                raise ServerError(
+                    f"{config.data_dir} is node {member.name!r} of its cluster, not {config.name!r}", ServerExitCode.CONFIG
+                )
             told = config.advertise_client or self._ready.listen
             if member.client != told:
                 _log.warning("the cluster announces another client address than this node's", sent_to=member.client, own=told)
@@ -434,7 +437,7 @@ async def run_server(
             await server.stop()
         for number in (signal.SIGTERM, signal.SIGINT):  # only now: a second signal would interrupt the shutdown
             loop.remove_signal_handler(number)
-    return 0
+    return ExitCode.OK
 
 
 def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None, metrics: Metrics = contextlib.nullcontext) -> int:
@@ -493,7 +496,9 @@ def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | N
         return TlsFiles(ca, cert, key)
     missing = [option for option, path in (("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)) if not path]
     if len(missing) < 3:
-        raise ServerError(f"TLS needs all of --tls-ca, --tls-cert and --tls-key; missing: {', '.join(missing)}", EXIT_CONFIG)
+        raise ServerError(
+            f"TLS needs all of --tls-ca, --tls-cert and --tls-key; missing: {', '.join(missing)}", ServerExitCode.CONFIG
+        )
     return None
 
 

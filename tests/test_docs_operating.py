@@ -19,7 +19,7 @@ from keelfs.admin.fsck.quota_check import Recount
 from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
 from keelfs.admin.volume.cloning import Cloned
 from keelfs.admin.volume.compaction import Report
-from keelfs.base.exit_codes import ExitCode
+from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.changes import Change
 from keelfs.cli.commands import certs, changelog, clone, compact, gc, info, mirror, quota, status, summary, volume
 from keelfs.cli.commands.bench import Row
@@ -29,7 +29,6 @@ from keelfs.cli.main import make_app
 from keelfs.client.statistics.operation_log import Batch, Operation
 from keelfs.config.settings import Settings
 from keelfs.fuseclient.mount import OPTIONS as MOUNT_OPTIONS
-from keelfs.metaserver import config
 from keelfs.metaserver.settings import fill
 from keelfs.objects import garbage
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -166,7 +165,7 @@ def test_the_settings() -> None:
 def test_the_exit_codes() -> None:
     of_commands, of_server = tables(section("## Exit codes"))
     assert {codes(row[1])[0]: int(row[0]) for row in of_commands} == {code.name: code.value for code in ExitCode}
-    real = {name: value for name, value in vars(config).items() if name.startswith("EXIT_")}
+    real = {code.name: code.value for code in ServerExitCode}
     assert {codes(row[1])[0]: int(row[0]) for row in of_server} == real
 
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.fuseclient.takeover.worker import Worker, exit_after, tell
 
 _MESSAGE_BYTES: Final = 200 << 10
@@ -135,8 +136,8 @@ def _run(
         if parent:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != parent:
-                os._exit(1)
+                os._exit(ExitCode.FAILURE)
         tell(channel, {"exit_code": serve(make(channel))})
     except BaseException as error:
         exit_after(channel, error)
-    os._exit(0)
+    os._exit(ExitCode.OK)

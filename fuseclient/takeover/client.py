@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.operations import FATTR_CTIME
@@ -41,7 +42,6 @@ _ONCE: Final = frozenset(
 )
 #: How long files that an earlier worker has created stay open for the requests that the kernel sends again.
 _CREATED_S: Final = 10.0
-_DENIED: Final = 12  # keelfs/base/exit_codes.py
 
 
 class RecordedSession(Session):
@@ -252,7 +252,7 @@ class RecordingClient(MetaClient):
     def _denied(self, why: str) -> None:
         """A successor with wrong credentials must not give up the session: the next one may have the right ones."""
         if self._task is None:
-            raise ClientError(f"cannot resume the session with {self.url}: {why}", exit_code=_DENIED)
+            raise ClientError(f"cannot resume the session with {self.url}: {why}", exit_code=ExitCode.DENIED)
         super()._denied(why)
 
 

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.client.volume_url import VolumeUrl
@@ -47,7 +48,6 @@ _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
 _REMINDER_S: Final = 60.0
 _WAIT_MAX_S: Final = 5.0
-_EXIT_LOST: Final = 3  # keelfs/base/exit_codes.py
 
 _log = get_logger(__name__)
 
@@ -104,7 +104,7 @@ class Holder:
                 _require_own(directory)
             self._lock = os.open(directory / "holder.lock", os.O_RDWR | os.O_CREAT, 0o600)
             if not self._acquire():
-                return 0
+                return ExitCode.OK
             self._listen()
         except OSError as error:
             raise ClientError(f"cannot use the state directory {directory}: {error.strerror or error}") from error
@@ -189,10 +189,10 @@ class Holder:
             if child.exit_code is not None:
                 return self._ended(child.exit_code)
             if self._successor is not None and self._hand_over(self._successor):
-                return 0
+                return ExitCode.OK
             if self._stopping_s is not None and (self._plan.attach or self._fd is None or self._is_late(self._stopping_s)):
                 self._tell(State.STARTING)
-                return 0 if self._plan.attach or self._fd is None else _EXIT_LOST
+                return ExitCode.OK if self._plan.attach or self._fd is None else ExitCode.PARTIAL
             if child.was_told:
                 continue
             failures, deaths = (0, 0) if child.serves else (failures + 1, deaths + (child.error is None))

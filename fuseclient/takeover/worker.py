@@ -17,6 +17,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import InitFlag
@@ -61,7 +62,7 @@ def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
         tell(channel, {"error": str(error), "exit_code": error.exit_code})
     else:
         _log.error("the mount's process has failed", exc_info=error)
-    os._exit(1)
+    os._exit(ExitCode.FAILURE)
 
 
 class Worker:
@@ -101,7 +102,9 @@ class Worker:
         self._saved = None if self._connection is None else self._connection.saved
         self.continues = self._has_served = self._saved is not None
         if self._saved is not None and self._saved.source != self._source:
-            raise ClientError(f"{directory} belongs to a mount of {self._saved.source}, not of {self._source}", exit_code=2)
+            raise ClientError(
+                f"{directory} belongs to a mount of {self._saved.source}, not of {self._source}", exit_code=ExitCode.USAGE
+            )
         self.journal = open_journal(directory, continues=self.continues)
 
     @property
@@ -215,7 +218,7 @@ class Worker:
         await asyncio.wait([asyncio.create_task(self._store(driver.stop_reading()))], timeout=DRAIN_S)
         self._meta.return_leases()
         await asyncio.sleep(0.001)  # the event loop writes the frames
-        os._exit(0)
+        os._exit(ExitCode.OK)
 
     async def _store(self, first: list[asyncio.Future[Any]]) -> None:
         if first:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 
 READY: Final = b"ready\n"
 _FLAGS: Final = ("-d", "--background")
@@ -97,7 +98,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | N
         return child
     code = child.wait()
     reason = answer.decode("utf-8", "replace") or f"it ended with exit code {code}" + (f"; see {log}" if log else "")
-    raise ClientError(reason, exit_code=code or 1)
+    raise ClientError(reason, exit_code=code or ExitCode.FAILURE)
 
 
 def start_in_background(arguments: Sequence[str], log: Path) -> int:

@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import errno as _errno
 
+from keelfs.base.exit_codes import ExitCode
+
 
 class FsError(Exception):
     """A file-system operation failed. `errno` is what the program's system call returns."""
@@ -31,7 +33,7 @@ class ClientError(Exception):
     """Base class of the errors of clients and commands. The message says what failed, why, and what to do.
     `exit_code`: of the process (docs/reference/commands.md). `errno`: of a server's refusal, or 0."""
 
-    def __init__(self, message: str, *, exit_code: int = 1, errno: int = 0) -> None:
+    def __init__(self, message: str, *, exit_code: int = ExitCode.FAILURE, errno: int = 0) -> None:
         super().__init__(message)
         self.exit_code = exit_code
         self.errno = errno

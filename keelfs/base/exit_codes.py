@@ -1,4 +1,4 @@
-"""What the `keelfs` command's exit status means. Documented in docs/reference/commands.md; anything else is a failure."""
+"""Every exit code of KeelFS's programs. docs/reference/commands.md explains them to users."""
 
 from __future__ import annotations
 
@@ -6,11 +6,44 @@ import enum
 
 
 class ExitCode(enum.IntEnum):
+    """Of `keelfs` and its child processes, except for those below."""
+
     OK = 0
     FAILURE = 1
     USAGE = 2
-    PARTIAL = 3
+    PARTIAL = 3  # also: a mount has lost written data, or a check has found a problem
     NO_VOLUME = 10
     UNAVAILABLE = 11  # no server answers, or it is locked or read-only
     DENIED = 12  # credentials or permissions
     INTERRUPTED = 130
+
+
+class ServerExitCode(enum.IntEnum):
+    """Of `keelfs server`. The systemd unit does not restart it after CONFIG and CORRUPT."""
+
+    FAILURE = 1
+    CONFIG = 2
+    ADDRESS = 3  # it cannot listen on an address
+    DATA = 4  # the data directory cannot be used: locked, denied, full
+    CORRUPT = 5  # the log or the store is damaged
+
+
+class FsckExitCode(enum.IntFlag):
+    """Of `keelfs fsck`, as fsck(8) defines them; they add up."""
+
+    OK = 0
+    REPAIRED = 1
+    LEFT = 4
+    OPERATIONAL = 8
+    USAGE = 16
+    CANCELLED = 32
+
+
+class MountExitCode(enum.IntEnum):
+    """Of `mount.keelfs`, as mount(8) defines them."""
+
+    OK = 0
+    USAGE = 1
+    BUG = 4
+    INTERRUPTED = 8
+    FAILURE = 32

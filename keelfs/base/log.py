@@ -15,6 +15,7 @@ from functools import partialmethod
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 
 if TYPE_CHECKING:
@@ -70,7 +71,8 @@ def configure_logs(level: str, form: str, path: Path | None) -> None:
 
     if level not in LEVELS or form not in ("console", "json"):
         raise ClientError(
-            f"log level {level!r} or format {form!r} is unknown; use {'|'.join(LEVELS)} and console|json", exit_code=2
+            f"log level {level!r} or format {form!r} is unknown; use {'|'.join(LEVELS)} and console|json",
+            exit_code=ExitCode.USAGE,
         )
     stream: Any = sys.stderr
     if path is not None:

@@ -10,7 +10,6 @@ environment, so `credentials=FILE` names a file of variables, as systemd's Envir
 from __future__ import annotations
 
 import argparse
-import enum
 import os
 import stat
 import sys
@@ -22,6 +21,7 @@ from dotenv import dotenv_values
 
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode, MountExitCode
 from keelfs.cli.commands.mount import FSTAB_NOISE, mount_in_background
 
 CREDENTIALS: Final = "credentials"
@@ -37,16 +37,6 @@ SETTINGS: Final = frozenset(
 SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch"))
 
 
-class ExitCode(enum.IntEnum):
-    """Exit codes of mount(8)."""
-
-    OK = 0
-    USAGE = 1
-    BUG = 4
-    INTERRUPTED = 8
-    FAILURE = 32
-
-
 class Translation(NamedTuple):
     """The translated options: arguments of `keelfs mount`, and the file with credentials."""
 
@@ -56,7 +46,7 @@ class Translation(NamedTuple):
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise ClientError(f"{message}\n{self.format_usage().strip()}", exit_code=2)
+        raise ClientError(f"{message}\n{self.format_usage().strip()}", exit_code=ExitCode.USAGE)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -94,7 +84,7 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
             raise ClientError("a mounted volume cannot be changed: unmount it, and mount it again")
         elif not (sloppy or name in FSTAB_NOISE or name.startswith("x-")):
             known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, *KERNELS)))
-            raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=2)
+            raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=ExitCode.USAGE)
     return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials)
 
 
@@ -114,7 +104,7 @@ def run(words: Sequence[str]) -> None:
     """Mount as these arguments say. Raises ClientError."""
     given = _parser().parse_args(words)
     if given.namespace:
-        raise ClientError("-N is not supported; run mount in that namespace: nsenter --mount=...", exit_code=2)
+        raise ClientError("-N is not supported; run mount in that namespace: nsenter --mount=...", exit_code=ExitCode.USAGE)
     translation = translate(",".join(given.options), sloppy=given.sloppy)
     if translation.credentials:
         os.environ.update(read_credentials(Path(translation.credentials)))
@@ -126,15 +116,15 @@ def run(words: Sequence[str]) -> None:
 
 def main() -> None:
     """The program; exits the process."""
-    code = ExitCode.OK
+    code = MountExitCode.OK
     try:
         run(sys.argv[1:])
     except ClientError as error:
         fail(str(error))
-        code = ExitCode.USAGE if error.exit_code == 2 else ExitCode.FAILURE
+        code = MountExitCode.USAGE if error.exit_code == ExitCode.USAGE else MountExitCode.FAILURE
     except KeyboardInterrupt:
-        code = ExitCode.INTERRUPTED
+        code = MountExitCode.INTERRUPTED
     except Exception as error:
         fail_by_bug(error)
-        code = ExitCode.BUG
+        code = MountExitCode.BUG
     sys.exit(code)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.settings import DataSettings
@@ -245,7 +246,7 @@ async def _data_path(
             codec=codec,
         )
     except ValueError as error:
-        raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=2) from error
+        raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=ExitCode.USAGE) from error
     cache = None
     if config.has_cache(meta.settings):
         cache = open_cache(config.cache_dir, config.cache_bytes, meta)

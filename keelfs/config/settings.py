@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import Access, TlsFiles
 from keelfs.client.session.token_source import TokenSource, token_in
 from keelfs.config import own_certificates
@@ -109,7 +110,7 @@ class Settings(BaseSettings):
             source = KeySource(self.key_file and os.path.abspath(self.key_file), self.key_command)
         elif empty := sorted(self.model_fields_set & {"key_file", "key_command"}):
             why = f"KEELFS_{empty[0].upper()}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
-            raise ClientError(why, exit_code=2)
+            raise ClientError(why, exit_code=ExitCode.USAGE)
         else:
             return None
         forbid_core_dumps()
@@ -135,12 +136,13 @@ def settings() -> Settings:
     path = config_file()
     if path is not None and not path.is_file():
         raise ClientError(
-            f"KEELFS_CONFIG names {path}, which {'is not a file' if path.exists() else 'does not exist'}", exit_code=2
+            f"KEELFS_CONFIG names {path}, which {'is not a file' if path.exists() else 'does not exist'}",
+            exit_code=ExitCode.USAGE,
         )
     try:
         return Settings()
     except ValidationError as error:
         wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
-        raise ClientError(f"the configuration is wrong ({path or 'environment'}): {wrong}", exit_code=2) from error
+        raise ClientError(f"the configuration is wrong ({path or 'environment'}): {wrong}", exit_code=ExitCode.USAGE) from error
     except ValueError as error:  # tomllib.TOMLDecodeError
-        raise ClientError(f"{path} is not valid TOML: {error}", exit_code=2) from error
+        raise ClientError(f"{path} is not valid TOML: {error}", exit_code=ExitCode.USAGE) from error

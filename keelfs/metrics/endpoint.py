@@ -12,8 +12,9 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
+from keelfs.base.exit_codes import ServerExitCode
 from keelfs.base.log import get_logger
-from keelfs.metaserver.config import EXIT_ADDRESS, ServerError, split_address
+from keelfs.metaserver.config import ServerError, split_address
 from keelfs.metaserver.port.listener import Listener, Opening, PortLimits
 from keelfs.metrics import exposition
 from keelfs.metrics.metric import Group, Source
@@ -59,7 +60,7 @@ async def serving(
             _, port = await listener.start(*split_address("metrics", address))
         except OSError as error:
             why = f"cannot listen on {address} (--metrics): {error.strerror}; choose another address"
-            raise ServerError(why, EXIT_ADDRESS) from error
+            raise ServerError(why, ServerExitCode.ADDRESS) from error
         yield port
     finally:
         await listener.close(0)

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 
 KEY_VARIABLE: Final = "KEELFS_KEY"
 COMMAND_S: Final = 30.0
@@ -27,14 +28,13 @@ _HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
 _ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")  # a path loses doubled slashes
 _PR_SET_DUMPABLE: Final = 4
-_DENIED: Final = 12  # exit code, see docs/reference/commands.md
 
 
 class KeyUnusable(ClientError):
     """The key is missing or wrong, or cannot be read."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(message, exit_code=_DENIED, errno=errno.ENOKEY)
+        super().__init__(message, exit_code=ExitCode.DENIED, errno=errno.ENOKEY)
 
 
 def key_id(key: bytes) -> str:

@@ -9,13 +9,10 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from keelfs.base.errors import ClientError
-
-_USAGE: Final = 2  # exit codes, see docs/reference/commands.md
-_DENIED: Final = 12
-
+from keelfs.base.exit_codes import ExitCode
 
 #: Credentials for a store, as names and values of environment variables.
 Keys = tuple[tuple[str, str], ...]
@@ -24,7 +21,7 @@ Keys = tuple[tuple[str, str], ...]
 class ObjectStoreError(ClientError):
     """A call to the store failed. `transient`: a later retry may succeed (time-outs, 5xx, refused connections)."""
 
-    def __init__(self, message: str, *, transient: bool, exit_code: int = 1) -> None:
+    def __init__(self, message: str, *, transient: bool, exit_code: int = ExitCode.FAILURE) -> None:
         super().__init__(message, exit_code=exit_code)
         self.transient = transient
 
@@ -33,7 +30,7 @@ class StoreUrlError(ObjectStoreError):
     """The URL is not that of a store. The message never repeats possible secrets."""
 
     def __init__(self, why: str) -> None:
-        super().__init__(f"its URL cannot be used: {why}", transient=False, exit_code=_USAGE)
+        super().__init__(f"its URL cannot be used: {why}", transient=False, exit_code=ExitCode.USAGE)
 
 
 class ObjectMissing(ObjectStoreError):
@@ -56,7 +53,7 @@ class ObjectDenied(ObjectStoreError):
     """The credentials or permissions are not sufficient."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(message, transient=False, exit_code=_DENIED)
+        super().__init__(message, transient=False, exit_code=ExitCode.DENIED)
 
 
 class NoCredentials(ObjectDenied):

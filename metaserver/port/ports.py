@@ -14,7 +14,8 @@ from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from keelfs.base import descriptor_limit
-from keelfs.metaserver.config import EXIT_ADDRESS, EXIT_CONFIG, SOCKETS, ServerError, split_address
+from keelfs.base.exit_codes import ServerExitCode
+from keelfs.metaserver.config import SOCKETS, ServerError, split_address
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener
@@ -144,7 +145,7 @@ def _contexts(files: TlsFiles | None) -> Contexts | None:
     try:
         return contexts_of(files)
     except CertificateError as error:
-        raise ServerError(f"the certificates cannot be used: {error}", EXIT_CONFIG) from error
+        raise ServerError(f"the certificates cannot be used: {error}", ServerExitCode.CONFIG) from error
 
 
 async def _listen(port: FramedListener | AdminPort, name: str, address: str) -> str:
@@ -155,7 +156,7 @@ async def _listen(port: FramedListener | AdminPort, name: str, address: str) -> 
         raise ServerError(
             f"cannot listen on {address} (--{name}): the port is taken or the address is not this machine's; "
             "stop the other program or choose another port",
-            EXIT_ADDRESS,
+            ServerExitCode.ADDRESS,
         ) from error
 
 

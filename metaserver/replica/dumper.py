@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.exit_codes import ExitCode
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.replica import tree_dump
@@ -54,11 +55,11 @@ def main(argv: Sequence[str]) -> int:
             for piece in dump(Path(state), name, bytes.fromhex(path), cluster_id):
                 out.write(piece)
     except BrokenPipeError:
-        return 1  # the reader is gone
+        return ExitCode.FAILURE  # the reader is gone
     except (FsError, StoreError, CorruptState, ValueError, OSError) as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr)
-        return 1
-    return 0
+        return ExitCode.FAILURE
+    return ExitCode.OK
 
 
 if __name__ == "__main__":

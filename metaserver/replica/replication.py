@@ -10,9 +10,10 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.cluster import formats
 from keelfs.metaserver.admin.cluster_admin import SavedImage
-from keelfs.metaserver.config import EXIT_CONFIG, EXIT_CORRUPT, ServerError
+from keelfs.metaserver.config import ServerError
 from keelfs.raft.api import ClusterControl, Replicator
 from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, write
 from keelfs.raft.local import LocalReplicator
@@ -66,19 +67,19 @@ def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
             raise ServerError(
                 f"{directory / BASE_NAME} with the members of the cluster is missing; remove this node from the cluster, and "
                 "add it again with an empty directory",
-                EXIT_CORRUPT,
+                ServerExitCode.CORRUPT,
             )
         if config.peer_listen is not None:
             raise ServerError(
                 f"--peer is only for nodes of a cluster; make {directory} one with `keelfs cluster init` or `keelfs cluster "
                 "add`",
-                EXIT_CONFIG,
+                ServerExitCode.CONFIG,
             )
         return Replication(LocalReplicator(directory, state), None)
     if config.peer_listen is None or not config.name:
         raise ServerError(
             f"{directory} belongs to a node of a cluster; give its name and peer address, with --name and --peer",
-            EXIT_CONFIG,
+            ServerExitCode.CONFIG,
         )
     return _cluster(config, state, config.name, config.peer_listen)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.fsck.findings import ExitCode
 from keelfs.admin.fsck.run import FsckOptions
+from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import codec, keys
 from tests.fsck.scene import Editor, Scene, build
 from tests.fsck.test_fsck_objects import flip, fsck, path_of
@@ -41,7 +41,7 @@ def test_a_bucket(bucket: Bucket, tmp_path: Path) -> None:
     scene = build(tmp_path)
     move(scene, bucket)
     found = fsck(scene, FsckOptions(deep=True))
-    assert (found.exit_code, found.objects, found.strays) == (ExitCode.OK, 9, 0)
+    assert (found.exit_code, found.objects, found.strays) == (FsckExitCode.OK, 9, 0)
     names = [path_of(scene, index).relative_to(scene.objects).as_posix() for index in range(3)]
     flip(path_of(scene, 2), 9)
     bucket.delete(names[0])

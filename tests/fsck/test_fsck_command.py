@@ -11,7 +11,8 @@ import pytest
 from click.testing import Result
 from typer.testing import CliRunner
 
-from keelfs.admin.fsck.findings import OBJECT_FAULTS, ExitCode, Findings
+from keelfs.admin.fsck.findings import OBJECT_FAULTS, Findings
+from keelfs.base.exit_codes import FsckExitCode
 from keelfs.cli.commands import fsck as command
 from keelfs.cli.main import make_app
 from keelfs.config.target import Mount
@@ -106,7 +107,7 @@ def rows(title: str) -> list[list[str]]:
 
 def test_the_document() -> None:
     codes = {row[1].strip("`"): int(row[0]) for row in rows("Exit codes")[2:]}
-    assert codes == {"OK": 0, **{code.name: code.value for code in ExitCode}}
+    assert codes == {"OK": 0, **{code.name: code.value for code in FsckExitCode}}
     assert {row[0]: row[1] for row in rows("Numbers of objects")[2:]} == OBJECT_FAULTS
     described = Findings().describe()
     documented = {key for row in rows("JSON") for key in re.findall(r"`(\w+)`", row[0])}

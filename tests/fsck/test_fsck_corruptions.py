@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.fsck.findings import ExitCode, Findings
+from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import StoppedNode
+from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import invariants
 from keelfs.core.errors import CorruptState
 from tests.fsck.corruptions import ALL, Corruption
@@ -51,7 +52,7 @@ def held(scene: Scene, node: StoppedNode) -> dict[str, tuple[int, object]]:
 def before(original: Scene) -> dict[str, tuple[int, object]]:
     """What the files of the sound node hold."""
     with contextlib.closing(StoppedNode(original.data)) as node:
-        assert (clean := fsck(node, deep=True)).exit_code == ExitCode.OK, clean
+        assert (clean := fsck(node, deep=True)).exit_code == FsckExitCode.OK, clean
         assert (clean.objects, clean.strays) == (9, 0)
         return held(original, node)
 
@@ -90,15 +91,15 @@ def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tupl
     with contextlib.closing(StoppedNode(scene.data)) as node:
         dry = fsck(node, repair=True, objects=False)
         assert dry.counts[f"I{one.number}"], dry.found
-        assert dry.exit_code == ExitCode.LEFT
+        assert dry.exit_code == FsckExitCode.LEFT
         assert dry.planned
         repaired = fsck(node, repair=True, carry_out=True, objects=False)
         assert repaired.found == dry.found, "a dry run changes nothing"
-        assert repaired.exit_code == ExitCode.REPAIRED, repaired
+        assert repaired.exit_code == FsckExitCode.REPAIRED, repaired
         assert bool(one.lost) <= bool(repaired.losses)
     with contextlib.closing(StoppedNode(scene.data)) as node:  # the repair is in the log
         after = fsck(node, objects=False)
-        assert (after.exit_code, after.found) == (ExitCode.OK, [])
+        assert (after.exit_code, after.found) == (FsckExitCode.OK, [])
         require_nothing_lost(before, held(scene, node), one)
 
 
@@ -109,7 +110,7 @@ def test_several_corruptions_at_once_are_repaired(scene: Scene, before: dict[str
     edit(scene, *[ALL[name] for name in names])
     with contextlib.closing(StoppedNode(scene.data)) as node:
         repaired = fsck(node, repair=True, carry_out=True, objects=False)
-        assert repaired.exit_code == ExitCode.REPAIRED, (names, repaired.left, repaired)
+        assert repaired.exit_code == FsckExitCode.REPAIRED, (names, repaired.left, repaired)
         after = list(held(scene, node).values())
     lost = {path for name in names for path in ALL[name].lost}
     missing = {path for path, value in before.items() if path not in lost and value not in after}

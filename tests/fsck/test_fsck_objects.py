@@ -12,9 +12,10 @@ from unittest import mock
 import pytest
 
 from keelfs.admin.fsck import cached_blocks, objects
-from keelfs.admin.fsck.findings import ExitCode, Findings
+from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import StoppedNode
+from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
 from keelfs.objects import block
@@ -63,9 +64,9 @@ def test_a_fault_is_found_and_names_the_file(scene: Scene, name: str, index: int
     number, deep, damage = FAULTS[name]
     damage(path_of(scene, index))
     if deep:
-        assert fsck(scene, FsckOptions()).exit_code == ExitCode.OK, "a listing does not show it"
+        assert fsck(scene, FsckOptions()).exit_code == FsckExitCode.OK, "a listing does not show it"
     found = fsck(scene, FsckOptions(deep=deep, repair=True, carry_out=True))
-    assert found.exit_code == ExitCode.LEFT
+    assert found.exit_code == FsckExitCode.LEFT
     assert [(one.number, one.paths) for one in found.found] == [(number, ("/e/x/y/deep",))]
     assert path_of(scene, index).name in found.found[0].text
 
@@ -77,7 +78,7 @@ def test_exchanged_objects_are_found(scene: Scene, others: tuple[str, int]) -> N
     data = one.read_bytes()
     one.write_bytes(other.read_bytes())
     other.write_bytes(data)
-    assert fsck(scene, FsckOptions()).exit_code == ExitCode.OK, "a listing does not show it"
+    assert fsck(scene, FsckOptions()).exit_code == FsckExitCode.OK, "a listing does not show it"
     found = fsck(scene, FsckOptions(deep=True))
     assert found.counts == {"O3": 2}
     assert "holds block" in found.found[0].text
@@ -98,7 +99,10 @@ def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_pat
         shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")  # it repairs nothing
     with mock.patch("keelfs.admin.fsck.references.followed", return_value=()):  # the volume has no such source
         found = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
-    assert (found.exit_code, [(one.number, one.paths) for one in found.found]) == (ExitCode.LEFT, [("O6", ("/e/x/y/deep",))])
+    assert (found.exit_code, [(one.number, one.paths) for one in found.found]) == (
+        FsckExitCode.LEFT,
+        [("O6", ("/e/x/y/deep",))],
+    )
     assert paths[1].name in found.found[0].text
 
 
@@ -112,7 +116,7 @@ def test_a_store_that_is_away_is_trouble_and_no_finding(scene: Scene) -> None:
     shutil.rmtree(scene.objects)
     scene.objects.write_text("no directory")
     found = fsck(scene, FsckOptions(deep=True))
-    assert (found.exit_code, found.found) == (ExitCode.OPERATIONAL, [])
+    assert (found.exit_code, found.found) == (FsckExitCode.OPERATIONAL, [])
     assert "could not be checked" in found.trouble[0]
 
 
@@ -132,8 +136,8 @@ def test_a_store_that_fails_now_and_then_is_asked_again() -> None:
 
 def test_other_volumes_objects_are_left_alone(scene: Scene) -> None:
     path_of(scene, 0).unlink()
-    assert fsck(scene, FsckOptions(volume="other")).exit_code == ExitCode.OK
-    assert fsck(scene, FsckOptions(volume="vol")).exit_code == ExitCode.LEFT
+    assert fsck(scene, FsckOptions(volume="other")).exit_code == FsckExitCode.OK
+    assert fsck(scene, FsckOptions(volume="vol")).exit_code == FsckExitCode.LEFT
 
 
 def cache_of(scene: Scene, cache: Path) -> Path:
@@ -151,8 +155,8 @@ def test_a_whole_copy_in_the_cache_is_put_back(scene: Scene, tmp_path: Path) -> 
     options = FsckOptions(deep=True, cache=tmp_path / "cache", repair=True)
     assert fsck(scene, options).planned == 2
     repaired = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
-    assert (repaired.exit_code, repaired.repaired) == (ExitCode.REPAIRED, 2)
-    assert fsck(scene, FsckOptions(deep=True)).exit_code == ExitCode.OK
+    assert (repaired.exit_code, repaired.repaired) == (FsckExitCode.REPAIRED, 2)
+    assert fsck(scene, FsckOptions(deep=True)).exit_code == FsckExitCode.OK
 
 
 def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -> None:
@@ -161,9 +165,9 @@ def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -
     bad = directory / path_of(scene, 1).relative_to(scene.objects)
     flip(bad, 100)
     found = fsck(scene, FsckOptions(cache=tmp_path / "cache"))
-    assert (found.exit_code, found.counts) == (ExitCode.LEFT, {"O4": 1})
+    assert (found.exit_code, found.counts) == (FsckExitCode.LEFT, {"O4": 1})
     repaired = fsck(scene, FsckOptions(cache=tmp_path / "cache", repair=True, carry_out=True))
-    assert (repaired.exit_code, bad.exists()) == (ExitCode.REPAIRED, False)
+    assert (repaired.exit_code, bad.exists()) == (FsckExitCode.REPAIRED, False)
 
 
 def test_what_was_deleted_since_the_state_was_taken_is_no_finding(scene: Scene) -> None:
@@ -174,7 +178,7 @@ def test_what_was_deleted_since_the_state_was_taken_is_no_finding(scene: Scene) 
 
     path_of(scene, 0).unlink()
     with contextlib.closing(Busy(scene.data)) as node:
-        assert run(node, FsckOptions(deep=True), silent, lambda text: None).exit_code == ExitCode.OK
+        assert run(node, FsckOptions(deep=True), silent, lambda text: None).exit_code == FsckExitCode.OK
 
 
 def with_another_store(scene: Scene, *, promoted: bool) -> Path:
@@ -202,7 +206,7 @@ def test_what_only_the_second_store_has_is_there(scene: Scene, promoted: bool) -
     path_of(scene, 0).unlink()
     flip(path_of(scene, 1), 12_345)
     found = fsck(scene, FsckOptions(deep=True))
-    assert (found.exit_code, found.found) == (ExitCode.OK, [])
+    assert (found.exit_code, found.found) == (FsckExitCode.OK, [])
     assert found.remarks == [f"2 objects of volume vol are intact only in file://{other}"]
     path_of(scene, 2).unlink()
     (other / path_of(scene, 2).relative_to(scene.objects)).unlink()
@@ -212,10 +216,10 @@ def test_what_only_the_second_store_has_is_there(scene: Scene, promoted: bool) -
 
 def test_a_second_store_that_is_away_is_trouble_when_it_is_needed(scene: Scene) -> None:
     shutil.rmtree(with_another_store(scene, promoted=True))
-    assert fsck(scene, FsckOptions(deep=True)).exit_code == ExitCode.OK
+    assert fsck(scene, FsckOptions(deep=True)).exit_code == FsckExitCode.OK
     path_of(scene, 0).unlink()
     found = fsck(scene, FsckOptions())
-    assert found.exit_code == ExitCode.LEFT | ExitCode.OPERATIONAL
+    assert found.exit_code == FsckExitCode.LEFT | FsckExitCode.OPERATIONAL
     assert found.counts == {"O1": 1}
     assert "which has objects that" in found.trouble[0]
 
@@ -227,7 +231,7 @@ def test_errors_of_another_volume_are_a_remark(tmp_path: Path, damaged: str, fin
     editor.change(damaged, nlink=7)
     editor.close()
     found = fsck(scene, FsckOptions(volume=fine, repair=True))
-    assert (found.exit_code, found.found, found.planned) == (ExitCode.OK, [], 0)
+    assert (found.exit_code, found.found, found.planned) == (FsckExitCode.OK, [], 0)
     assert any("other volumes have " in remark for remark in found.remarks)
     for name in ("", "other" if fine == "vol" else "vol"):
         assert fsck(scene, FsckOptions(volume=name)).counts["I3"] == 1

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.fsck.findings import ExitCode
 from keelfs.admin.fsck.source import StoppedNode
+from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import quarantine, reads
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, meta_pb2
@@ -102,7 +102,7 @@ def test_a_damaged_volume_is_no_harm_to_the_other(scene: Scene, name: str) -> No
     asyncio.run(use(scene))
     with contextlib.closing(StoppedNode(scene.data)) as stopped:
         repaired = fsck(stopped, repair=True, carry_out=True, objects=False)
-        assert repaired.exit_code in (ExitCode.OK, ExitCode.REPAIRED), repaired
+        assert repaired.exit_code in (FsckExitCode.OK, FsckExitCode.REPAIRED), repaired
         with stopped.view(lambda count, size: None) as view:
             assert not list(quarantine.all_quarantines(view.txn))
             assert reads.lookup(view.txn, scene.ino["other:"], b"free").nlink == 1

@@ -13,10 +13,10 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import Level
 from keelfs.admin.node.local_plan import LocalNode
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.codec import encode_counter
 from keelfs.core.entry import Repair
 from keelfs.core.model import KeyChange
-from keelfs.metaserver.config import EXIT_CORRUPT
 from keelfs.metaserver.replica import log_format
 from keelfs.protos import raft_pb2
 from tests.cluster import Cluster, Process
@@ -114,7 +114,7 @@ def test_a_leader_that_fails_alone_is_found_out_and_no_program_notices(home: Pat
         assert refusal_of(main / "poison") is None
         assert refusal_of(main / "after") is None
         assert sorted(path.name for path in main.iterdir()) == ["after", "poison"]
-        assert cluster.nodes["n1"].wait() == EXIT_CORRUPT
+        assert cluster.nodes["n1"].wait() == ServerExitCode.CORRUPT
         assert "damaged, read-only" not in cluster.keelfs("volume", "list", cluster.url).stdout
 
 

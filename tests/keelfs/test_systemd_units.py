@@ -12,8 +12,7 @@ import pytest
 
 from keelfs.admin.node import cluster_view
 from keelfs.base.background import Ready
-from keelfs.base.exit_codes import ExitCode
-from keelfs.metaserver.config import EXIT_CONFIG, EXIT_CORRUPT
+from keelfs.base.exit_codes import ExitCode, ServerExitCode
 
 UNITS = Path(__file__).resolve().parents[2] / "packaging" / "systemd"
 PREFIX = "/opt/keelfs/.venv/bin/keelfs"
@@ -52,7 +51,7 @@ def test_systemd_understands(name: str, tmp_path: Path) -> None:
 
 def test_what_starting_again_cannot_mend() -> None:
     assert settings("keelfs-meta@.service")["Type"] == settings("keelfs-mount@.service")["Type"] == ["notify"]
-    assert settings("keelfs-meta@.service")["RestartPreventExitStatus"] == [f"{EXIT_CONFIG} {EXIT_CORRUPT}"]
+    assert settings("keelfs-meta@.service")["RestartPreventExitStatus"] == [f"{ServerExitCode.CONFIG} {ServerExitCode.CORRUPT}"]
     assert settings("keelfs-mount@.service")["RestartPreventExitStatus"] == [str(int(ExitCode.USAGE))]
 
 

@@ -10,12 +10,13 @@ import pytest
 from stream_peer import Harness, serving
 from test_server_real_cluster import digests, grown
 
+from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.cluster import formats
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.changelog import block
-from keelfs.metaserver.config import EXIT_CORRUPT, ServerConfig, ServerError
+from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.server import run_server
 from keelfs.protos import admin_pb2, raft_pb2
@@ -39,7 +40,7 @@ async def finalize(harness: Harness) -> str:
 async def refusal(directory: Path) -> str:
     with pytest.raises(ServerError) as refused:
         await run_server(ServerConfig(directory, "127.0.0.1:0", "127.0.0.1:0"), lambda _: pytest.fail("it has started"))
-    assert refused.value.exit_code == EXIT_CORRUPT
+    assert refused.value.exit_code == ServerExitCode.CORRUPT
     return str(refused.value)
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.metaserver.config import EXIT_CONFIG, ServerConfig, ServerError
+from keelfs.base.exit_codes import ServerExitCode
+from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica.replication import replication_for
 from keelfs.metaserver.server import parse, tls_files
 from keelfs.tls.contexts import TlsFiles
@@ -18,7 +19,7 @@ DATA = Path("/nowhere")
 def refusal(**fields):
     with pytest.raises(ServerError) as refused:
         ServerConfig(DATA, **fields).validate()
-    assert refused.value.exit_code == EXIT_CONFIG
+    assert refused.value.exit_code == ServerExitCode.CONFIG
     return str(refused.value)
 
 
@@ -77,4 +78,4 @@ def test_a_directory_and_its_options_belong_together(tmp_path):
     for fields in ({}, {"name": "n1"}, {"peer_listen": "127.0.0.1:0"}):
         with pytest.raises(ServerError, match="--name and --peer") as refused:
             replication_for(ServerConfig(tmp_path, **fields), None)
-        assert refused.value.exit_code == EXIT_CONFIG
+        assert refused.value.exit_code == ServerExitCode.CONFIG

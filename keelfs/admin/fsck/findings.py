@@ -7,23 +7,12 @@ fsck(8).
 
 from __future__ import annotations
 
-import enum
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-
-class ExitCode(enum.IntFlag):
-    """Exit codes of fsck(8); they add up."""
-
-    OK = 0
-    REPAIRED = 1
-    LEFT = 4
-    OPERATIONAL = 8
-    USAGE = 16
-    CANCELLED = 32
-
+from keelfs.base.exit_codes import FsckExitCode
 
 #: What can be wrong with objects.
 OBJECT_FAULTS: Final = {
@@ -71,12 +60,12 @@ class Findings:
             self.found.append(Finding(number, text, tuple(paths)))
 
     @property
-    def exit_code(self) -> ExitCode:
-        code = ExitCode.REPAIRED if self.repaired else ExitCode.OK
+    def exit_code(self) -> FsckExitCode:
+        code = FsckExitCode.REPAIRED if self.repaired else FsckExitCode.OK
         if self.left.total():
-            code |= ExitCode.LEFT
+            code |= FsckExitCode.LEFT
         if self.trouble:
-            code |= ExitCode.OPERATIONAL
+            code |= FsckExitCode.OPERATIONAL
         return code
 
     def describe(self) -> dict[str, Any]:

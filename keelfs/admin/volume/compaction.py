@@ -17,6 +17,7 @@ from keelfs.admin.backup import backups
 from keelfs.admin.volume.pack_survey import COST_MAX, PackSurvey
 from keelfs.admin.volume.repacker import Repacker
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ASKED
@@ -287,7 +288,7 @@ async def compact(
         meta = await MetaClient.connect(url, client, access=access, timeouts=Timeouts(full_s=0.0))
         stack.push_async_callback(meta.close)
         if reencrypt and meta.settings.encryption is None:
-            raise ClientError(f"volume {volume.volume} is not encrypted; use `keelfs key enable`", exit_code=2)
+            raise ClientError(f"volume {volume.volume} is not encrypted; use `keelfs key enable`", exit_code=ExitCode.USAGE)
         keyring = await unlocked_keyring(meta, keys)
         store, parts = await _prepare(volume, meta, stack, keyring)
         keyless = Digesting if digests else Compaction
@@ -337,7 +338,7 @@ async def _files(meta: MetaClient, start: Start, report: Report) -> AsyncIterato
         raise ClientError(f"{os.fsdecode(start.path)}: {error}") from error
     if not stat.S_ISDIR(first.fields.mode):
         if not stat.S_ISREG(first.fields.mode):
-            raise ClientError(f"{os.fsdecode(start.path)} is neither a file nor a directory", exit_code=2)
+            raise ClientError(f"{os.fsdecode(start.path)} is neither a file nor a directory", exit_code=ExitCode.USAGE)
         yield start.path, first
         return
     directories = [(start.path, first.ino)]

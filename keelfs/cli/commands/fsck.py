@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from keelfs.admin.fsck.findings import ExitCode
 from keelfs.admin_client import admin, asked
 from keelfs.base.console import byte_progress, emit_json, fail, fail_by_bug, say, show, size_text
 from keelfs.base.errors import ClientError
-from keelfs.base.exit_codes import ExitCode as CommandExit
+from keelfs.base.exit_codes import ExitCode, FsckExitCode
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import is_path, mount_of
@@ -35,8 +34,8 @@ class FsckCommand(TyperCommand):
         try:
             return super().make_context(info_name, args, parent, **extra)
         except Exception as error:  # typer does not export the class of its usage errors
-            if getattr(error, "exit_code", None) == CommandExit.USAGE:
-                vars(error)["exit_code"] = int(ExitCode.USAGE)
+            if getattr(error, "exit_code", None) == ExitCode.USAGE:
+                vars(error)["exit_code"] = int(FsckExitCode.USAGE)
             raise
 
 
@@ -47,19 +46,19 @@ def _codes() -> Iterator[None]:
         yield
     except ClientError as error:
         fail(str(error))
-        usage = error.exit_code == CommandExit.USAGE
-        raise typer.Exit(int(ExitCode.USAGE if usage else ExitCode.OPERATIONAL)) from error
+        usage = error.exit_code == ExitCode.USAGE
+        raise typer.Exit(int(FsckExitCode.USAGE if usage else FsckExitCode.OPERATIONAL)) from error
     except typer.Exit:
         raise
     except BrokenPipeError as closed:  # the reader has closed the pipe, so stdout must not be flushed again
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        raise typer.Exit(int(ExitCode.OPERATIONAL)) from closed
+        raise typer.Exit(int(FsckExitCode.OPERATIONAL)) from closed
     except Exception as error:  # 1 would say that something was repaired
         fail_by_bug(error)
-        raise typer.Exit(int(ExitCode.OPERATIONAL)) from error
+        raise typer.Exit(int(FsckExitCode.OPERATIONAL)) from error
     except KeyboardInterrupt as stopped:
         say("cancelled; the repairs made so far are kept")
-        raise typer.Exit(int(ExitCode.CANCELLED)) from stopped
+        raise typer.Exit(int(FsckExitCode.CANCELLED)) from stopped
 
 
 def volume_of(target: str) -> str:
@@ -125,7 +124,7 @@ def _require_sense(target: str, data: Path | None, deep: bool, metadata_only: bo
     elif data is not None and not (data / "state").is_dir():
         why = f"{data} is not the data directory of a node"
     if why:
-        raise ClientError(why, exit_code=CommandExit.USAGE)
+        raise ClientError(why, exit_code=ExitCode.USAGE)
 
 
 def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None:

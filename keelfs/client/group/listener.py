@@ -14,6 +14,7 @@ import socket
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberFailed
@@ -41,7 +42,7 @@ def open_port(listen: Address | None, servers: Sequence[Address]) -> tuple[socke
         return socket.create_server(where, family=family, backlog=_STRANGERS_MAX), host
     except OSError as error:
         why = f"cannot listen for the cache group{f' on {listen}' if listen else ''}: {error.strerror}"
-        raise ClientError(f"{why}; choose another address with --group-listen", exit_code=2) from error
+        raise ClientError(f"{why}; choose another address with --group-listen", exit_code=ExitCode.USAGE) from error
 
 
 def _route_to(servers: Sequence[Address]) -> str:

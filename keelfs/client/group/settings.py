@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final, Self
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protos.group_limits import NAME, WEIGHT_MAX
 
-_USAGE: Final = 2
 _SEED_FILE: Final = "group-seed"
 
 
@@ -34,14 +34,16 @@ class GroupSettings:
         """From the command line; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
         if not name:
             if weight is not None or listen:
-                raise ClientError("--group-weight and --group-listen need --cache-group", exit_code=_USAGE)
+                raise ClientError("--group-weight and --group-listen need --cache-group", exit_code=ExitCode.USAGE)
             return None
         if not NAME.fullmatch(name):
-            raise ClientError("the name of a cache group has 1 to 63 letters, digits, '.', '_' and '-'", exit_code=_USAGE)
+            raise ClientError(
+                "the name of a cache group has 1 to 63 letters, digits, '.', '_' and '-'", exit_code=ExitCode.USAGE
+            )
         if weight and not cache_bytes:
-            raise ClientError("a member without a cache can have no weight; give --cache-size", exit_code=_USAGE)
+            raise ClientError("a member without a cache can have no weight; give --cache-size", exit_code=ExitCode.USAGE)
         if timeout_s <= 0:
-            raise ClientError("--group-timeout must be longer than 0", exit_code=_USAGE)
+            raise ClientError("--group-timeout must be longer than 0", exit_code=ExitCode.USAGE)
         address = None
         if listen:
             address = parse_address(listen)

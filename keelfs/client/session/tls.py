@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 
 if TYPE_CHECKING:
@@ -29,7 +30,6 @@ TLS_ADVICE: Final = (
     "It may expect TLS: run this command as the user who runs the server, or give a certificate with --tls-ca, --tls-cert and "
     "--tls-key"
 )
-_USAGE: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +46,9 @@ class TlsFiles:
         if not ca and not cert and not key:
             return None
         if not ca:
-            raise ClientError("--tls-cert and --tls-key need --tls-ca, the cluster's authority", exit_code=_USAGE)
+            raise ClientError("--tls-cert and --tls-key need --tls-ca, the cluster's authority", exit_code=ExitCode.USAGE)
         if bool(cert) != bool(key):
-            raise ClientError("--tls-cert and --tls-key belong together: one of them is missing", exit_code=_USAGE)
+            raise ClientError("--tls-cert and --tls-key belong together: one of them is missing", exit_code=ExitCode.USAGE)
         # Absolute, because the files are read again later, perhaps with another working directory.
         return cls(Path(ca).absolute(), Path(cert).absolute() if cert else None, Path(key).absolute() if key else None)
 
@@ -122,7 +122,7 @@ class Access:
 
     def __post_init__(self) -> None:
         if self.token is not None and self.tls is None:
-            raise ClientError("a token is sent only over TLS; give --tls-ca, the cluster's authority", exit_code=_USAGE)
+            raise ClientError("a token is sent only over TLS; give --tls-ca, the cluster's authority", exit_code=ExitCode.USAGE)
 
     def refusal(self, address: Address) -> str | None:
         """Why the client must not connect to this address, or None if it may."""
@@ -142,14 +142,14 @@ def _context(files: TlsFiles) -> ssl.SSLContext:
     try:
         context.load_verify_locations(files.ca)
     except ssl.SSLError:
-        raise ClientError(f"{files.ca} (--tls-ca) holds no certificate in PEM form", exit_code=_USAGE) from None
+        raise ClientError(f"{files.ca} (--tls-ca) holds no certificate in PEM form", exit_code=ExitCode.USAGE) from None
     if files.cert is not None:
         try:
             # A key with a passphrase is refused: a mount cannot ask for it.
             context.load_cert_chain(files.cert, files.key, password=_no_passphrase)
         except (ssl.SSLError, ValueError) as error:
             why = f"{files.cert} (--tls-cert) and {files.key} (--tls-key) cannot be used together: {_reason(error)}"
-            raise ClientError(why, exit_code=_USAGE) from None
+            raise ClientError(why, exit_code=ExitCode.USAGE) from None
     return context
 
 
@@ -166,9 +166,9 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except PermissionError:
         why = f"no permission to read {path}: run this as root, or name your own files (--tls-ca, --tls-cert, --tls-key)"
-        raise ClientError(why, exit_code=_USAGE) from None
+        raise ClientError(why, exit_code=ExitCode.USAGE) from None
     except OSError as error:
-        raise ClientError(f"{path} cannot be read: {error.strerror}", exit_code=_USAGE) from None
+        raise ClientError(f"{path} cannot be read: {error.strerror}", exit_code=ExitCode.USAGE) from None
 
 
 def _no_passphrase() -> str:

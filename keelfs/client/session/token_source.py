@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 
 _FORM: Final = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]+")
 _JWT_START: Final = re.compile(r"eyJ[\w-]{64}")
-_USAGE: Final = 2
 
 _log = get_logger(__name__)
 
@@ -30,7 +30,7 @@ class TokenSource:
     def of_file(cls, path: Path) -> TokenSource:
         """A pipe is read only once. Raises ClientError."""
         if _JWT_START.match(path.name):
-            raise ClientError("give the name of a file with the token, not the token itself", exit_code=_USAGE)
+            raise ClientError("give the name of a file with the token, not the token itself", exit_code=ExitCode.USAGE)
         return cls(read_token(path), path.absolute() if os.path.isfile(path) else None)
 
     def current(self) -> str:
@@ -52,12 +52,12 @@ def read_token(source: Path | int) -> str:
         with open(source, "rb", closefd=not isinstance(source, int)) as file:
             return token_in(file.read(2 * TOKEN_BYTES_MAX), where)
     except OSError as error:
-        raise ClientError(f"cannot read the token from {where}: {error.strerror}", exit_code=_USAGE) from None
+        raise ClientError(f"cannot read the token from {where}: {error.strerror}", exit_code=ExitCode.USAGE) from None
 
 
 def token_in(data: bytes, where: str) -> str:
     """Check the form, so that a wrong file, such as a private key, is never sent. Raises ClientError."""
     token = data.strip()
     if len(token) > TOKEN_BYTES_MAX or not _FORM.fullmatch(token):
-        raise ClientError(f"{where} holds no token; create one with `keelfs token create`", exit_code=_USAGE)
+        raise ClientError(f"{where} holds no token; create one with `keelfs token create`", exit_code=ExitCode.USAGE)
     return token.decode()

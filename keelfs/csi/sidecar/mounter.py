@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base import mount_table
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.csi.mount_options import Options
 from keelfs.csi.sidecar import layout
@@ -135,7 +136,7 @@ def _or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
         return mount.run(stop)
     except Exception as error:
         _log.error("cannot mount", why=str(error))
-        os._exit(1)
+        os._exit(ExitCode.FAILURE)
 
 
 def _give(listener: socket.socket, fd: int, wait_s: float) -> None:

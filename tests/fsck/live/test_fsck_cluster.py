@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.fsck.findings import ExitCode, Findings
+from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import LiveCluster
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import FsckExitCode
 from tests.cluster import Cluster
 from tests.fsck.live.damage import damage
 from tests.fsck.test_fsck_corruptions import silent
@@ -46,9 +47,9 @@ def test_three_nodes(home: Path) -> None:
         cluster.start_nodes(cluster.nodes)
         cluster.same_state()
         repaired = fsck(cluster, "n1", REPAIR)
-        assert repaired.exit_code == ExitCode.REPAIRED, repaired
+        assert repaired.exit_code == FsckExitCode.REPAIRED, repaired
         assert {"I3", "I14", "I27"} <= repaired.counts.keys()
         cluster.same_state()
-        assert fsck(cluster, "n3", FsckOptions()).exit_code == ExitCode.OK
+        assert fsck(cluster, "n3", FsckOptions()).exit_code == FsckExitCode.OK
         (found,) = (cluster.mount("mnt") / "lost+found").iterdir()
         assert found.read_bytes() == b"whole" * 30_000

@@ -95,7 +95,7 @@ def in_child(function: Callable[[], Any]) -> Any:
             with open(theirs, "w") as pipe:
                 pipe.write(json.dumps(_outcome(function)) + "\n")
         finally:
-            os._exit(0)
+            os._exit(ExitCode.OK)
     os.close(theirs)
     with open(ours) as pipe:
         line = pipe.readline()
