@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
 from keelfs.base.console import duration_text, size_text
+from keelfs.base.descriptor_limit import WANTED
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.metaserver.port.descriptors import ENOUGH, WANTED
+from keelfs.metaserver.port.descriptors import ENOUGH
 
 SET_CLOCK: Final = "timedatectl set-ntp true"
 _KERNEL_MIN: Final = (5, 4)
