@@ -9,7 +9,7 @@ import stat
 import pytest
 
 from keelfs.admin.doctor import bundle
-from keelfs.admin.doctor.probes.limits import Probes
+from keelfs.admin.doctor.probe import Probes
 from keelfs.admin.doctor.redaction import Redactor, secrets_in
 from keelfs.admin.doctor.scope import Scope
 from keelfs.base.errors import ClientError

@@ -30,7 +30,7 @@ from google.protobuf.message import Message
 
 from keelfs import __version__
 from keelfs.admin.doctor.facts import Descriptors, Unknown
-from keelfs.admin.doctor.probes.limits import Probe, Probes
+from keelfs.admin.doctor.probe import Probe, Probes
 from keelfs.admin.doctor.probes.mount import served_at
 from keelfs.admin.doctor.redaction import REDACTED, Redactor, secrets_in
 from keelfs.admin.doctor.scope import Scope

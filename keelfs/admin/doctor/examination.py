@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 
 from keelfs.admin.doctor import bundle, checks
 from keelfs.admin.doctor.facts import Unknown
+from keelfs.admin.doctor.probe import Probe, Probes
 from keelfs.admin.doctor.probes import machine, mount
 from keelfs.admin.doctor.probes.cluster import ClusterProbes
-from keelfs.admin.doctor.probes.limits import Probe, Probes
 from keelfs.admin.doctor.scope import scope_of
 from keelfs.base.errors import ClientError
 

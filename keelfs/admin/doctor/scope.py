@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.admin.doctor.probes.limits import Probe
+from keelfs.admin.doctor.probe import Probe
 from keelfs.admin.node import local_plan, node_directory, node_settings
 from keelfs.admin.node.embedded import META
 from keelfs.base.console import command

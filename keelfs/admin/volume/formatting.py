@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin_client import AdminClient
+from keelfs.admin.stores.location import require_no_mount
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -29,21 +30,6 @@ from keelfs.protos import admin_pb2
 
 #: Default number of days for which a new volume keeps removed files.
 TRASH_DAYS: Final = 1
-
-
-def require_no_mount(store: str) -> None:
-    """Refuse a directory on a KeelFS mount. A volume whose data is on its own mount would wait for itself forever, and so would
-    two volumes that store each other's data. Raises ClientError."""
-    if not is_local(store):
-        return
-    path = Path(os.path.realpath(unquote(urlsplit(store).path)))
-    below = next(found for place in (path, *path.parents) if (found := mounted_at(str(place))) or not place.name)
-    if below is not None and below.fstype == FS_TYPE:
-        raise ClientError(
-            f"{store} is on the KeelFS mount {below.path}. A volume cannot store its data on KeelFS; choose a directory on "
-            "another file system, or a bucket",
-            exit_code=ExitCode.USAGE,
-        )
 
 
 def check_store(store: str, name: str) -> bool:

@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 
 from keelfs import __version__
 from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probe import Probe, Probes
 from keelfs.admin.doctor.probes import credentials, network, store
-from keelfs.admin.doctor.probes.limits import Probe, Probes
 from keelfs.admin.doctor.scope import Remote, Scope
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView

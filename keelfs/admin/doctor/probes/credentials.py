@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from cryptography.x509 import Certificate
 
-    from keelfs.admin.doctor.probes.limits import Probes
+    from keelfs.admin.doctor.probe import Probes
 
 
 def observe_files(probes: Probes, ca: Path, cert: Path, key: Path) -> None:

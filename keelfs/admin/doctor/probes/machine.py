@@ -24,8 +24,8 @@ import google_crc32c
 from google.protobuf.internal import api_implementation
 
 from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probe import Probes
 from keelfs.admin.doctor.probes import credentials
-from keelfs.admin.doctor.probes.limits import Probes
 from keelfs.admin.doctor.scope import LOCK, DataDirectory, Scope
 from keelfs.admin.node import local_plan, node_settings
 from keelfs.admin.node.node_directory import UNFINISHED_NAME

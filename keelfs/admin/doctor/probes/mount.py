@@ -10,8 +10,8 @@ from typing import Final
 
 from keelfs import __version__
 from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probe import Probe, Probes
 from keelfs.admin.doctor.probes import credentials, machine
-from keelfs.admin.doctor.probes.limits import Probe, Probes
 from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.base.errors import ClientError
 from keelfs.base.mount_table import mounted_at

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from keelfs.admin.doctor.probes.limits import Probe, Probes
+    from keelfs.admin.doctor.probe import Probe, Probes
 
 _LARGE_BYTES: Final = 32 << 10  # several jumbo frames, and less than a new connection's window
 _TCP_INFO: Final = struct.Struct("60xI4xI")  # tcpi_pmtu, tcpi_rtt (microseconds)

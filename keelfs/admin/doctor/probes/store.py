@@ -20,8 +20,8 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from keelfs.admin.doctor import facts
+from keelfs.admin.doctor.probe import Probes
 from keelfs.admin.doctor.probes import machine
-from keelfs.admin.doctor.probes.limits import Probes
 from keelfs.admin.doctor.scope import Remote
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
