@@ -7,7 +7,7 @@ LIBRARIES := .venv-ecosystem
 MOUNTING := keelfs integration fuse pairs fsck jepsen monitoring dashboard activity ecosystem api gateway transfer test_docs_examples.py
 PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 
-.PHONY: help setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -32,6 +32,8 @@ demo: setup      ## start, format, mount, use, remount and compare, on this mach
 lint: setup-dev  ## style, types, generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-logo
+	$(BIN)/deptry keelfs fuseclient metaserver protos raft
 	$(BIN)/python -m mypy
 	$(MAKE) protos-check
 
@@ -43,6 +45,9 @@ test: lint docs  ## everything that must pass, in under 25 minutes on 2 cores
 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
 	KEELFS_TEST_MODE=dirsync .ci/test $(addprefix tests/,$(MOUNTING))
+
+dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
+	$(BIN)/python -m build --no-isolation
 
 soak: setup-dev  ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak
@@ -97,9 +102,9 @@ protos-check: setup-dev ## the checked-in protobuf code is what the .proto files
 
 lock: setup-dev  ## pin the dependencies anew
 	$(BIN)/python -m pip install -q pip-tools
-	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable -o requirements.lock pyproject.toml
+	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable --extra dashboard --extra gateway -o requirements.lock pyproject.toml
 	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable --extra dev -c requirements.lock -o requirements-dev.lock pyproject.toml
-	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --extra kubernetes -c requirements-dev.lock -o requirements-image.lock pyproject.toml
+	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --extra dashboard --extra gateway --extra kubernetes -c requirements-dev.lock -o requirements-image.lock pyproject.toml
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -118,6 +118,7 @@ nav:
       - reference/changelog.md
       - reference/json.md
       - reference/metrics.md
+      - reference/compatibility.md
       - reference/glossary.md
   - Internals:
       - Design:

@@ -29,8 +29,8 @@ from time import monotonic
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from keelfs.base import eager
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base import eager, extras
+from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.operations import Caller, Changes
@@ -44,10 +44,7 @@ try:
     import pyfuse3
     import pyfuse3.asyncio
 except ImportError as missing:
-    raise ClientError(
-        f"the pyfuse3 driver is not installed ({missing}); install it with: pip install 'keelfs[pyfuse3]' "
-        "(it is built from source and needs gcc, pkg-config and libfuse3-dev), or use the default driver"
-    ) from missing
+    raise extras.missing("pyfuse3") from missing
 
 import os
 from collections.abc import Callable, Sequence

@@ -1,11 +1,10 @@
-"""Style is a test: the import arrows of docs/ARCHITECTURE.md, and the shape of files and functions."""
+"""Style is a test: the shape of files and functions, and what the repository may name. import-linter checks the imports."""
 
 from __future__ import annotations
 
 import ast
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,64 +19,6 @@ MODULES = sorted(
     for path in (ROOT / package).rglob("*.py")
     if "_pb2" not in path.name and "__pycache__" not in path.parts
 )
-
-#: A package (or folder) may import these of our own packages, besides itself.
-MAY_IMPORT = {
-    "protos": set(),
-    "raft": {"protos"},
-    "metaserver/core": {"keelfs.base.errors"},
-    "metaserver/store": {"keelfs.core"},
-    "metaserver": {"raft", "protos"},
-    "fuseclient": {"protos"},
-    "fuseclient/lease": {"fuseclient", "protos", "keelfs.core", "keelfs.protocol.wire", "keelfs.metaserver.lease"},
-    "keelfs": {"metaserver", "fuseclient", "protos", "raft"},
-    "bench": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
-    "bench/models": {"bench", "jepsen.errors", "jepsen.network", "jepsen.late_packets", "raft"},
-    "bench/urls": {"bench", "jepsen.errors", "jepsen.network", "keelfs.fsspec"},
-    "images": set(),
-    "jepsen/checkers": {"jepsen.errors", "jepsen.history"},
-    "jepsen": {"fuseclient", "protos", "metaserver", "raft", "keelfs"},
-}
-
-#: A foreign package that only one place may import: there its exceptions and types are translated.
-ONLY_IN = {
-    "pysyncobj": ("raft/",),
-    "lmdb": ("metaserver/store/lmdb_store.py", "metaserver/store/"),
-    "boto3": ("keelfs/objects/", "keelfs/transfer/uploads.py"),
-    "botocore": ("keelfs/objects/",),
-    "urllib3": ("keelfs/objects/url_client.py",),
-    "lz4": ("keelfs/objects/compression.py",),
-    "zstandard": ("keelfs/objects/compression.py",),
-    "pyfuse3": ("fuseclient/pyfuse3_driver.py",),
-    "prometheus_client": ("keelfs/metrics/",),
-    "opentelemetry": ("keelfs/metrics/tracing.py",),
-    "starlette": ("keelfs/dashboard/", "keelfs/gateway/", "keelfs/csi/sidecar/webhook.py"),
-    "wsgidav": ("keelfs/gateway/webdav/",),
-    "a2wsgi": ("keelfs/gateway/webdav/",),
-    "uvicorn": ("keelfs/dashboard/", "keelfs/gateway/serving.py", "keelfs/csi/sidecar/webhook.py"),
-    "jinja2": ("keelfs/dashboard/",),
-    "jwt": ("metaserver/access/tokens.py",),
-    "lightkube": ("keelfs/csi/api.py",),
-    "httpx2": ("keelfs/csi/api.py",),
-    "typer": ("keelfs/",),
-    "rich": ("keelfs/", "bench/"),
-}
-
-#: The state machine reads no clock, randomness, environment or I/O.
-IMPURE = {
-    "time",
-    "random",
-    "os",
-    "secrets",
-    "datetime",
-    "socket",
-    "io",
-    "pathlib",
-    "threading",
-    "asyncio",
-    "uuid",
-    "subprocess",
-}
 
 #: The exceptions without another base: one for each package, which its callers can catch. Private ones are exempt.
 BASES = {
@@ -101,47 +42,6 @@ MODULE_LINES_MAX = 800
 
 def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
-
-
-def imports(tree: ast.Module) -> set[str]:
-    """Every absolute module name that the file imports, wherever the import stands."""
-    found: set[str] = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, "relative imports hide the arrows"
-            module = node.module or ""
-            found.add(module)
-            found |= {f"{module}.{alias.name}" for alias in node.names}
-    return found
-
-
-def place_of(name: str) -> str:
-    """The most specific row of MAY_IMPORT that the file belongs to."""
-    return max((place for place in MAY_IMPORT if name.startswith(f"{place}/")), key=len)
-
-
-@pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_imports_follow_the_arrows(path: Path) -> None:
-    name = relative(path)
-    place = place_of(name)
-    allowed = MAY_IMPORT[place] | {place.replace("/", ".")}
-    for module in imports(ast.parse(path.read_text())):
-        top = module.split(".")[0]
-        if top in (*PACKAGES, *TOOLS):
-            assert any(module == a or module.startswith(f"{a}.") for a in allowed), f"{name} may not import {module}"
-        if top in ONLY_IN:
-            assert name.startswith(ONLY_IN[top]), f"{name} may not import {module}"
-        assert top != "pickle", f"{name}: no pickle"
-
-
-@pytest.mark.parametrize("path", [p for p in MODULES if relative(p).startswith("keelfs/core/")], ids=relative)
-def test_the_state_machine_is_pure(path: Path) -> None:
-    for module in imports(ast.parse(path.read_text())):
-        top = module.split(".")[0]
-        assert top in sys.stdlib_module_names or module.startswith(("keelfs.core", "keelfs.base.errors")), module
-        assert top not in IMPURE, f"the state machine may not import {top}"
 
 
 def faults_of_shape(path: Path) -> Iterator[str]:

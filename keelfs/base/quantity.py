@@ -34,12 +34,12 @@ def parse_size(text: str, error: Callable[[str], Exception] = _usage_error) -> i
     return _whole(text, match[1], 1024 ** _POWER[match[2].lower()], error)
 
 
-def parse_count(text: str) -> int:
+def parse_count(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
     """How many of something: `1M` is a million, `1Mi` 2^20. Raises a usage error."""
     match = _COUNT.match(text)
     if match is None:
-        raise _usage_error(f"{text!r} is not a count; write for example 1M, 20k or 0")
-    return _whole(text, match[1], (1024 if match[3] else 1000) ** _POWER[match[2].lower()], _usage_error)
+        raise error(f"{text!r} is not a count; write for example 1M, 20k or 0")
+    return _whole(text, match[1], (1024 if match[3] else 1000) ** _POWER[match[2].lower()], error)
 
 
 def _whole(text: str, digits: str, unit: int, error: Callable[[str], Exception]) -> int:

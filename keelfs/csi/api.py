@@ -15,6 +15,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple, Self
 
 from keelfs import __version__
+from keelfs.base import extras
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
@@ -25,9 +26,7 @@ try:
     from lightkube import ConfigError, KubeConfig
     from lightkube.config import client_adapter
 except ImportError as missing:
-    raise ClientError(
-        "this command needs the Kubernetes client; install it with: pip install 'keelfs[kubernetes]'"
-    ) from missing
+    raise extras.missing("kubernetes") from missing
 
 from collections.abc import AsyncGenerator, Callable, Iterator
 from pathlib import Path

@@ -9,9 +9,8 @@ import json
 import os
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
-
-import typer
 
 from keelfs.admin.volume.trash_view import Removed, TrashView, WholeTrash
 from keelfs.admin_client import AdminClient
@@ -41,13 +40,11 @@ def _set_quota(client: AdminClient, query: Fields, form: Fields) -> str:
     request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume=query.text("volume"), path=query.raw("path")))
     if not form.text("bytes") and not form.text("inodes"):
         raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
-    try:
-        if form.text("bytes"):
-            request.bytes = parse_size(form.text("bytes"))
-        if form.text("inodes"):
-            request.inodes = parse_count(form.text("inodes"))
-    except typer.BadParameter as error:
-        raise ClientError(error.message, exit_code=ExitCode.USAGE) from error
+    usage_error = partial(ClientError, exit_code=ExitCode.USAGE)
+    if form.text("bytes"):
+        request.bytes = parse_size(form.text("bytes"), usage_error)
+    if form.text("inodes"):
+        request.inodes = parse_count(form.text("inodes"), usage_error)
     limits = client.set_quota(request).limits
     size, inodes = (
         size_text(limits.bytes) if limits.bytes else "any size",

@@ -14,6 +14,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs import __version__
+from keelfs.base import extras
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger, quiet_library
@@ -27,10 +28,7 @@ try:
     from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
     from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
 except ImportError as missing:
-    raise ClientError(
-        f"--trace-slow needs OpenTelemetry ({missing}); install it with: pip install 'keelfs[tracing]'",
-        exit_code=ExitCode.USAGE,
-    ) from missing
+    raise extras.missing("tracing") from missing
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence

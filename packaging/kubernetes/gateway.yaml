@@ -17,7 +17,7 @@ spec:
       securityContext: {fsGroup: 65532}
       containers:
         - name: gateway
-          image: localhost/keelfs:0.1.0
+          image: localhost/keelfs:0.2.0
           # For WebDAV, write webdav in place of s3. For HTTPS, mount a TLS Secret and give --https-cert and --https-key.
           args: [gateway, s3, "keel://$(SERVERS)/main", --keys=/keys/keys.toml, "--listen=0.0.0.0:7440", --plain-http]
           env:

@@ -99,7 +99,7 @@ data:
       "parameters": {
         "cache": "emptyDir",
         "cacheSize": "2Gi",
-        "mountImage": "localhost/keelfs:0.1.0",
+        "mountImage": "localhost/keelfs:0.2.0",
         "mountMemoryLimit": "2Gi"
       },
       "priorityClassName": "system-node-critical",
@@ -395,7 +395,7 @@ spec:
       tolerations: [{operator: Exists}]
       containers:
         - name: node
-          image: localhost/keelfs:0.1.0
+          image: localhost/keelfs:0.2.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           args:
@@ -465,7 +465,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: localhost/keelfs:0.1.0
+          image: localhost/keelfs:0.2.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -529,7 +529,7 @@ spec:
               podAffinityTerm: {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"topology.kubernetes.io/zone"}
       initContainers:
         - name: join
-          image: localhost/keelfs:0.1.0
+          image: localhost/keelfs:0.2.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -559,7 +559,7 @@ spec:
             - {name: cluster, mountPath: /cluster}
       containers:
         - name: server
-          image: localhost/keelfs:0.1.0
+          image: localhost/keelfs:0.2.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -647,7 +647,7 @@ spec:
       tolerations: []
       containers:
         - name: setup
-          image: localhost/keelfs:0.1.0
+          image: localhost/keelfs:0.2.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -707,7 +707,7 @@ spec:
           tolerations: []
           containers:
             - name: setup
-              image: localhost/keelfs:0.1.0
+              image: localhost/keelfs:0.2.0
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               securityContext:

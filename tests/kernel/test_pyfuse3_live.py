@@ -162,4 +162,4 @@ def test_without_pyfuse3_the_error_says_what_to_install() -> None:
         "except ClientError as error: print(error)\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=HERE.parent.parent)
-    assert "pip install 'keelfs[pyfuse3]'" in done.stdout
+    assert "install '.[pyfuse3]'" in done.stdout

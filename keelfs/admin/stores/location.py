@@ -2,26 +2,15 @@
 
 from __future__ import annotations
 
-import errno
-import json
 import os
-from contextlib import closing
 from pathlib import Path
-from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from keelfs.admin.stores import mirror_store, store_owner
-from keelfs.admin_client import AdminClient
-from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mounted_at
-from keelfs.config.settings import settings as site_settings
 from keelfs.config.target import FS_TYPE
-from keelfs.objects.encryption import Encryption
-from keelfs.objects.object_store import store_errors
-from keelfs.objects.stores import is_local, make_store, open_store
-from keelfs.protos import admin_pb2
+from keelfs.objects.stores import is_local
 
 
 def require_no_mount(store: str) -> None:

@@ -19,8 +19,8 @@ from contextlib import closing
 from typing import Final
 
 from keelfs.admin.stores import mirror_store, store_owner
-from keelfs.admin.stores.mirror_copying import Worker
 from keelfs.admin.stores.location import require_no_mount
+from keelfs.admin.stores.mirror_copying import Worker
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode

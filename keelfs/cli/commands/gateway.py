@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
+from keelfs.base import extras
 from keelfs.base.background import Ready
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
@@ -55,6 +56,7 @@ def webdav(url: _Url, options: Options, address: _Listen = "127.0.0.1:7441") -> 
 
 
 def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
+    extras.require("gateway")
     import uvloop
 
     from keelfs.gateway.running import run

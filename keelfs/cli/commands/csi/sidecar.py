@@ -10,6 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
+from keelfs.base import extras
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
@@ -35,6 +36,8 @@ def webhook(
     from keelfs.csi.api import Api
     from keelfs.csi.parameters import MountSettings
     from keelfs.csi.sidecar.injection import Template
+
+    extras.require("kubernetes")
     from keelfs.csi.sidecar.webhook import serve
 
     configure_logs(settings().log_level, settings().log_format, None)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from keelfs.base import extras
 from keelfs.base.background import Ready
 from keelfs.base.console import say, show
 from keelfs.base.errors import ClientError
@@ -51,6 +52,7 @@ def dashboard(
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Serve a web dashboard of a cluster, and print a link that logs you in. Ctrl-C ends it."""
+    extras.require("dashboard")
     from keelfs import web_server
     from keelfs.dashboard.app import Dashboard, Options
     from keelfs.dashboard.clients import Clients

@@ -13,13 +13,9 @@ from rich.text import Text
 from keelfs.admin.doctor.bundle import CONTAINS
 from keelfs.admin.doctor.checks import CHECKS
 from keelfs.admin.doctor.examination import examine
-from keelfs.base.console import counted
-from keelfs.base.console import emit_json
-from keelfs.base.console import out
-from keelfs.base.console import say
-from keelfs.base.console import show
-from keelfs.base.printable import plain
 from keelfs.admin.doctor.probe import in_child
+from keelfs.base.console import counted, emit_json, out, say, show
+from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.connection import AdminOption, JsonOption
 

@@ -1,0 +1,33 @@
+"""The optional libraries of KeelFS. pyproject.toml has an extra for each row."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+
+#: For each extra: the feature that needs it, and the modules that it installs.
+EXTRAS: Final = {
+    "dashboard": ("the dashboard", ("jinja2", "starlette", "uvicorn")),
+    "gateway": ("the gateway", ("a2wsgi", "starlette", "uvicorn", "wsgidav")),
+    "kubernetes": ("the Kubernetes driver", ("lightkube", "starlette", "uvicorn")),
+    "pyfuse3": ("--driver pyfuse3", ("pyfuse3",)),
+    "tracing": ("--trace-slow", ("opentelemetry",)),
+}
+
+
+def missing(extra: str) -> ClientError:
+    """The error that tells the user what to install. KeelFS is not on PyPI, so it names a clone."""
+    return ClientError(
+        f"{EXTRAS[extra][0]} needs the extra '{extra}'; in a clone of KeelFS, run: uv tool install '.[{extra}]' "
+        "(or the same with pipx or pip)",
+        exit_code=ExitCode.USAGE,
+    )
+
+
+def require(extra: str) -> None:
+    """Raises ClientError unless the extra is installed. Imports nothing."""
+    if not all(map(find_spec, EXTRAS[extra][1])):
+        raise missing(extra)
