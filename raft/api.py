@@ -11,16 +11,14 @@ loop too, one at a time, in index order, each index exactly once per process. On
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from pathlib import Path
+from typing import Any, Final, Protocol
 
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
-    from keelfs.raft.answers import Done
-    from keelfs.raft.membership import Member, Membership
+from keelfs.raft.answers import Done
+from keelfs.raft.membership import Member, Membership
 
 #: See StateMachine.apply.
 UNFINISHED: Final = object()

@@ -20,7 +20,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.inode import acl
 from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
-from keelfs.core.repair.planned_changes import digest
+from keelfs.core.ops.repair import digest
 from keelfs.metaserver.admin import quota_admin, trash_admin
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb

@@ -1,4 +1,16 @@
-"""The pure state machine of a POSIX file system's metadata.
+"""The pure state machine of a POSIX file system's metadata. The server runs it, and so does a mount under a lease.
 
-Standard library only; no clock, randomness, environment, I/O or unordered set. See docs/ARCHITECTURE.md.
+Standard library only; no clock, randomness, environment, I/O or unordered set. Each row imports only from the rows below:
+
+    machine, repair/, reads, footprint     apply an entry; plan a repair; answer queries; tell what a request touches
+    ops/                                   one operation per file. A new operation goes here, and into machine.py's table
+    invariants/                            what a sound state looks like
+    cluster/                               mirrors, forks and the format of the state
+    volumes, quarantine, session_closing   rules for whole volumes and sessions
+    tree/                                  changes of directories and inodes that several operations share
+    data/, lock/, access/                  extents and slices; file locks; grants
+    context                                what an operation knows besides its arguments
+    space/                                 usage accounting, quotas and budgets
+    inode/                                 what one inode says: flags, ACLs, attributes, cost, parents
+    the other modules                      the vocabulary: types, entries, keys, encodings, errors and transactions
 """

@@ -10,17 +10,15 @@ Rules
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from keelfs.core.codec import decode_inode, decode_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.keys import inode as inode_key
 from keelfs.core.keys import volume as volume_key
-
-if TYPE_CHECKING:
-    from keelfs.core.model import Inode, Volume
-    from keelfs.core.space.accounts import UsageAccounting
-    from keelfs.core.txn import ReadTxn
+from keelfs.core.model import Inode, Volume
+from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.txn import ReadTxn
 
 
 class Context(NamedTuple):

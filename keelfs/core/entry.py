@@ -11,11 +11,10 @@ from __future__ import annotations
 import enum
 import json
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, dataclass_transform
+from typing import Final, NamedTuple, TypeVar, dataclass_transform
 
-if TYPE_CHECKING:
-    from keelfs.core.loaded import LoadedNode, LoadedOwner
-    from keelfs.core.model import Correction, Ino, Inode, KeyChange, Limits
+from keelfs.core.loaded import LoadedNode, LoadedOwner
+from keelfs.core.model import Correction, Ino, Inode, KeyChange, Limits
 
 _T = TypeVar("_T")
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from keelfs.core.model import Limits
+from keelfs.core.model import Limits
 
 
 class LoadedChunk(NamedTuple):

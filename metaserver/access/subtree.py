@@ -19,7 +19,6 @@ from keelfs.core.footprint import find
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.permission import EXEC, allowed
 from keelfs.core.model import Inode
-from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 #: More than one walk reads.
@@ -56,7 +55,7 @@ class Subtree:
         if inode.parent:
             return self.may_enter(inode.parent)
         limit = self.work + ancestors.REACH
-        for parent in chain(self._recent_parents(inode), directory.parents_of(self._txn, inode)):
+        for parent in chain(self._recent_parents(inode), ancestors.parents_of(self._txn, inode)):
             if self.work > limit:
                 break
             self.work += 1

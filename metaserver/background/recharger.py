@@ -13,9 +13,9 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.context import load_known
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode import ancestors
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import Ino
-from keelfs.core.tree import directory
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.raft.errors import ReplicationError
 
@@ -50,7 +50,7 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
 async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, ino: Ino, after: int) -> bool:
     """Log one step, after recalling the holders whose room it may take (invariant L3). Returns whether it succeeded."""
     inode, room = load_known(txn, ino), leases.room
-    scope = room.scope(inode.volume, directory.parents_of(txn, inode, after))
+    scope = room.scope(inode.volume, ancestors.parents_of(txn, inode, after))
     cost_bytes = bytes_of(inode) * inode.nlink
     displaced = room.displaced(scope, cost_bytes)
     room.count_change(scope, cost_bytes, 1)

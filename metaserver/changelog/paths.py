@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
-from keelfs.core.tree import directory
 
 if TYPE_CHECKING:
     from keelfs.core.txn import ReadTxn
@@ -113,7 +112,7 @@ class Paths:
             inode = reads.getattr(self._txn, ino)
         except FsError:
             return None
-        parent = next(iter(directory.parents_of(self._txn, inode)), 0)
+        parent = next(iter(ancestors.parents_of(self._txn, inode)), 0)
         if not parent:
             return _Name(0, b"", 0) if inode.is_dir and inode.nlink else None
         name = await self._search(parent, ino, everything=inode.is_dir)

@@ -191,7 +191,7 @@ class Admission:
             scopes = [scope_of((ino,)) for ino in dict.fromkeys(parents)]
         else:
             named = self._inodes(kind, message)[::-1]  # the target of a copy first
-            scopes = [scope_of(ino for one in named for ino in directory.parents_of(txn, one))]
+            scopes = [scope_of(ino for one in named for ino in ancestors.parents_of(txn, one))]
         scope = scopes[0] if len(scopes) == 1 else tuple(dict.fromkeys(scopes[0] + scopes[1]))
         if not scope:
             return _FREE

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import footprint
-from keelfs.core.tree import directory
+from keelfs.core.inode import ancestors
 from keelfs.metaserver.lease.headroom import LeaseRoom, adjust
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.session.streams import Ending
@@ -160,7 +160,7 @@ class LeaseTable:
         """The leased directories that may cover an inode."""
         if inode.nlink > footprint.LEASED_NAMES_MAX and not inode.is_dir:
             return []
-        places = (inode.ino,) if inode.is_dir else directory.parents_of(self._txn, inode)
+        places = (inode.ino,) if inode.is_dir else ancestors.parents_of(self._txn, inode)
         return [ino for ino in places if ino in self._leases]
 
     def covers(self, item: Item, result: Result) -> bool:

@@ -113,14 +113,14 @@ class Walks:
         """A file with a backlog charges the directory of its last name."""
         entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
         if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
-            for other, _ in islice(directory.links_of(self._txn, entry.ino), 2):
+            for other, _ in islice(ancestors.links_of(self._txn, entry.ino), 2):
                 self._depth(other)
 
     def _resize(self, ino: int) -> None:
         inode = find(self._txn, ino)
         names = self.linked.get(ino, 0) + sum([linked.get(ino, 0) for _, linked in self._earlier])
         limit = len(self._depths) + ancestors.REACH
-        for parent in directory.parents_of(self._txn, inode) if inode is not None else ():
+        for parent in ancestors.parents_of(self._txn, inode) if inode is not None else ():
             self._depth(parent)
             names += 1
             if len(self._depths) + names > limit:

@@ -17,23 +17,18 @@ with the clock and the random numbers that it was given.
 from __future__ import annotations
 
 import errno
+import random
+from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-from keelfs.raft.consensus.messages import PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
-from keelfs.raft.consensus.timing import steady
+from keelfs.raft.consensus.messages import Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
+from keelfs.raft.consensus.timing import Timing, steady
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, ROLE_NAMES, Upstream
 from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Sequence
-
-    from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.consensus.timing import Timing
-    from keelfs.raft.log.raft_log import RaftLog
-    from keelfs.raft.log.record import Entry
-    from keelfs.raft.membership import Membership
+from keelfs.raft.log.raft_log import RaftLog
+from keelfs.raft.log.record import Entry
+from keelfs.raft.membership import Membership
 
 NEVER = float("inf")
 

@@ -8,10 +8,8 @@ offers one, and the follower requests piece after piece, so the follower decides
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import Entry
 
 
 @dataclass(frozen=True, slots=True)

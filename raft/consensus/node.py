@@ -16,13 +16,15 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVarTuple
+import random
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, Protocol, TypeVarTuple
 
 from keelfs.base.log import get_logger
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.agreement import Agreement
 from keelfs.raft.consensus.catch_up import CatchUp
-from keelfs.raft.consensus.elections import NEVER
+from keelfs.raft.consensus.elections import NEVER, NodeEvents
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
@@ -31,6 +33,7 @@ from keelfs.raft.consensus.messages import (
     ImageOffer,
     ImagePiece,
     ImagePull,
+    Message,
     PreVote,
     PreVoteReply,
     ReadIndex,
@@ -40,6 +43,7 @@ from keelfs.raft.consensus.messages import (
     Vote,
     VoteReply,
 )
+from keelfs.raft.consensus.progress import Progress
 from keelfs.raft.consensus.reads import Reads
 from keelfs.raft.consensus.replication import Replication
 from keelfs.raft.consensus.state_reports import StateReports
@@ -47,17 +51,9 @@ from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import Diverged as DivergedError
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, StateWrong, Stopped
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import DATA, MEMBERSHIP, record_size
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from keelfs.raft.consensus.elections import NodeEvents
-    from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.consensus.progress import Progress
-    from keelfs.raft.log.raft_log import RaftLog
-    from keelfs.raft.membership import Membership
+from keelfs.raft.membership import Membership
 
 log = get_logger(__name__)
 Ts = TypeVarTuple("Ts")

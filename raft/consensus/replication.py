@@ -17,26 +17,19 @@ One layer of the node, on top of elections.py. node.py adds the external interfa
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import random
+from collections.abc import Callable
 
 from keelfs.base.log import get_logger
 from keelfs.raft.consensus.batching import Batching
-from keelfs.raft.consensus.elections import Elections
-from keelfs.raft.consensus.messages import Append, AppendReply
+from keelfs.raft.consensus.elections import Elections, NodeEvents
+from keelfs.raft.consensus.messages import Append, AppendReply, Message
 from keelfs.raft.consensus.progress import Progress
+from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
-from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused
+from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused, ReplicationError
+from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import DATA, MEMBERSHIP, NOOP, Entry, record_size
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from keelfs.raft.consensus.elections import NodeEvents
-    from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.consensus.timing import Flow, Timing
-    from keelfs.raft.errors import ReplicationError
-    from keelfs.raft.log.raft_log import RaftLog
 
 log = get_logger(__name__)
 

@@ -13,18 +13,16 @@ Not here: any decision. This file only knows where upstream keeps its fields.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.log.raft_log import RaftLog
+from keelfs.raft.consensus.messages import Message
+from keelfs.raft.log.raft_log import RaftLog
 
 FOLLOWER: Final = 0  # pysyncobj's _RAFT_STATE
 CANDIDATE: Final = 1

@@ -22,10 +22,11 @@ import errno
 import os
 import re
 import struct
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import google_crc32c
 
@@ -33,12 +34,8 @@ from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import ImageMeta
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from keelfs.raft.log.disk import Disk
-    from keelfs.raft.membership import Membership
+from keelfs.raft.log.disk import Disk
+from keelfs.raft.membership import Membership
 
 CHUNK_MAX: Final = 1 << 20
 PIECE_MAX: Final = 1 << 20  # the largest piece received at a time

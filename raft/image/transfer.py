@@ -19,10 +19,12 @@ import itertools
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.raft.api import StateMachine
+from keelfs.raft.consensus.messages import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.image.file import (
     ImageDamaged,
@@ -33,13 +35,9 @@ from keelfs.raft.image.file import (
     sweep,
     write,
 )
-
-if TYPE_CHECKING:
-    from keelfs.raft.api import StateMachine
-    from keelfs.raft.consensus.messages import ImageMeta
-    from keelfs.raft.log.disk import Disk
-    from keelfs.raft.log.identity import Identity
-    from keelfs.raft.membership import Membership
+from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.membership import Membership
 
 log = get_logger(__name__)
 

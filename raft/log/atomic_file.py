@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk
 
 DRAFT_SUFFIX = ".new"
 

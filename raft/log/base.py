@@ -17,18 +17,15 @@ import errno
 import os
 import struct
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import google_crc32c
 
 from keelfs.raft import membership as members
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.atomic_file import load
+from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.reserve import NO_SPACE, Reserve
 from keelfs.raft.membership import Membership
-
-if TYPE_CHECKING:
-    from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "base"
 

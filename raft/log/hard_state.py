@@ -11,18 +11,15 @@ from __future__ import annotations
 
 import os
 import struct
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 import google_crc32c
 
 from keelfs.raft.errors import LogCorrupt, Stopped
 from keelfs.raft.log.atomic_file import load
+from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.reserve import Reserve
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "hard_state"
 VOTE_MAX = 64

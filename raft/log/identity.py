@@ -8,16 +8,12 @@ from __future__ import annotations
 import json
 import os
 import uuid
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.atomic_file import load, replace
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "identity.json"
 FORMAT = 1

@@ -15,14 +15,12 @@ from __future__ import annotations
 import errno
 import os
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.record import Header
 from keelfs.raft.log.segment import FIRST_RECORD, Segment, SegmentHeader
-
-if TYPE_CHECKING:
-    from keelfs.raft.log.disk import Disk
-    from keelfs.raft.log.record import Header
 
 SEGMENT_SUFFIX = ".wal"
 SPARE_SUFFIX = ".spare"

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import TYPE_CHECKING
 
 from keelfs.base.log import get_logger
 from keelfs.raft.log.atomic_file import replace
-
-if TYPE_CHECKING:
-    from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "reserve"
 BLOCK = 4096

@@ -16,19 +16,15 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_right
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import google_crc32c
 
 from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.record import ALIGNMENT, Entry, Header, header_at, payload_at, run_of_records
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.raft.log.disk import Disk
 
 FIRST_RECORD = 4096
 OWNER_SIZE = 16

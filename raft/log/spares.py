@@ -16,13 +16,11 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from keelfs.base.log import get_logger
+from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.recovery import SPARE_SUFFIX
-
-if TYPE_CHECKING:
-    from keelfs.raft.log.disk import Disk
 
 Job = Callable[[], None]
 _ZERO_STEP = 1 << 20

@@ -6,14 +6,12 @@ Without it, the node would serve the wrong state again after the next start, unt
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import atomic_file
-
-if TYPE_CHECKING:
-    from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk
 
 FILE_NAME: Final = "diverged"
 _SIZE_MAX: Final = 4096

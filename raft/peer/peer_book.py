@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import google_crc32c
 
@@ -27,13 +28,9 @@ from keelfs.base.log import get_logger
 from keelfs.base.names import NAME
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import atomic_file
+from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.peer.peer_wire import NONCE_SIZE, NUMBER_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.raft.log.disk import Disk
 
 FILE_NAME: Final = "peers"
 PEERS_MAX: Final = 64

@@ -21,28 +21,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import random
+import ssl
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
+from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.membership import Membership
 from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
+from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection, State
 from keelfs.raft.peer.peer_dialer import DialTiming, PeerDialer
 from keelfs.raft.peer.peer_wire import Hello, Refusal, encode
 from keelfs.tls.certificates import CertificateError, Principal
 from keelfs.tls.contexts import TlsFiles, contexts_of, own_principal
-
-if TYPE_CHECKING:
-    import random
-    import ssl
-    from collections.abc import Callable
-
-    from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.log.identity import Identity
-    from keelfs.raft.membership import Membership
-    from keelfs.raft.peer.peer_book import PeerBook
 
 log = get_logger(__name__)
 

@@ -16,9 +16,9 @@ from keelfs.core.cluster.forks import APART
 from keelfs.core.entry import ROOT
 from keelfs.core.errors import FsError
 from keelfs.core.model import Correction, Ino, KeyChange
-from keelfs.core.ops.repair import CHANGES_MAX, require_sane
+from keelfs.core.ops.repair import CHANGES_MAX, digest, require_sane
 from keelfs.core.repair.plan import plan
-from keelfs.core.repair.planned_changes import PlannedChanges, digest
+from keelfs.core.repair.planned_changes import PlannedChanges
 from keelfs.core.repair.steps import steps
 from keelfs.metaserver.replica import log_format
 from keelfs.protos import raft_pb2

@@ -21,7 +21,7 @@ from keelfs.core import keys, machine, quarantine, reads
 from keelfs.core.cluster import forks, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import KeyChange
-from keelfs.core.repair.planned_changes import digest
+from keelfs.core.ops.repair import digest
 from keelfs.metaserver.mirror import follower, promotion
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.replica import log_format

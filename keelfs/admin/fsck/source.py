@@ -25,7 +25,7 @@ from keelfs.core import keys, machine, quarantine
 from keelfs.core.data import extents
 from keelfs.core.entry import Repair
 from keelfs.core.model import KeyChange
-from keelfs.core.repair.planned_changes import digest
+from keelfs.core.ops.repair import digest
 from keelfs.metaserver.replica import log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes

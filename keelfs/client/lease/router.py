@@ -23,8 +23,8 @@ from keelfs.client.lease import local_reads
 from keelfs.client.lease.held_directories import HeldDirectories, Link
 from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
+from keelfs.core.inode import ancestors
 from keelfs.core.model import SPILL_MAX, Ino
-from keelfs.core.tree import directory
 from keelfs.protocol.wire import accept, encode_result
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -166,7 +166,7 @@ class Router:
 
     def _is_limited(self, ino: int) -> bool:
         state = self.state
-        places = (ino,) if ino in state.directories else directory.parents_of(state.store, state.inode(ino))
+        places = (ino,) if ino in state.directories else ancestors.parents_of(state.store, state.inode(ino))
         return any(state.directories[place] for place in places)
 
     def _is_plain_rename(self, rename: pb.Rename, subdirectories: list[int]) -> bool:

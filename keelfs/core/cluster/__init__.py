@@ -1,1 +1,1 @@
-"""Relations to other clusters: mirrors, and ownership of the data."""
+"""What concerns the state as a whole: its format, forks, mirrors, and which cluster owns the data."""

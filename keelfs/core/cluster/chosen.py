@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from keelfs.core import codec, keys
 from keelfs.core.inode import ancestors
 from keelfs.core.model import Inode
-from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 
@@ -59,7 +58,7 @@ class Chosen:
         if inode.nlink > ancestors.REACH and not inode.is_dir:
             return True
         limit = len(self._below) + ancestors.REACH
-        return any(len(self._below) > limit or self.has_directory(one) for one in directory.parents_of(self._txn, inode))
+        return any(len(self._below) > limit or self.has_directory(one) for one in ancestors.parents_of(self._txn, inode))
 
     def _part(self, volume: int) -> Part:
         value = self._txn.get(keys.volume(volume))

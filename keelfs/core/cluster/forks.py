@@ -10,12 +10,11 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, session_closing
 from keelfs.core.context import Context
 from keelfs.core.entry import Result, SkipNumbers
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import ORIGIN_SHIFT
-from keelfs.core.ops import session
 from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
@@ -33,9 +32,9 @@ def skip(txn: WriteTxn, _ctx: Context, op: SkipNumbers) -> Result:
     raise_counters(txn, op.distance)
     for number in [keys.number_at(key) for key, _ in txn.scan(keys.SESSION) if len(key) == len(keys.session(0))]:
         try:
-            session.close(txn, number)
+            session_closing.close(txn, number)
         except CorruptState:  # a damaged state must be restorable, too
-            session.forget(txn, number)
+            session_closing.forget(txn, number)
     return Result()
 
 

@@ -1,1 +1,1 @@
-"""File data: extents, slices and the ranges that operations change."""
+"""File data: extents, slices and their leases, and the settings that say how objects are stored."""

@@ -14,7 +14,7 @@ from keelfs.core import codec, keys
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import BLOCK_BYTES, ZEROS
-from keelfs.core.ops.create_volume import parse_object
+from keelfs.core.settings import parse_object
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 DIGEST_BYTES: Final = 32

@@ -1,1 +1,1 @@
-"""Single inodes: creation, changes, removal, permissions and attributes."""
+"""What one inode says: its flags, ACLs, extended attributes, permissions, cost and parents. Nothing here needs a Context."""

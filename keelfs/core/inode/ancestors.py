@@ -1,4 +1,4 @@
-"""Walks from several directories up to their root, and visits each directory once.
+"""The directories that hold an inode, and walks from them up to their root that visit each directory once.
 
 A file may have names in 65,000 directories, and each of these may be 2,000 levels deep. So one walk covers only a part of such
 a file's directories, and each caller needs an answer for the rest.
@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Final
 
+from keelfs.core import codec, keys
+from keelfs.core.codec import Names
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import DEPTH_MAX
+from keelfs.core.model import DEPTH_MAX, Inode
+from keelfs.core.txn import ReadTxn
 
 #: A walk takes no further start once it has counted this many starts and directories. Any two directories fit.
 REACH: Final = DEPTH_MAX + 96
@@ -35,3 +39,22 @@ def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = R
         if number in chain:
             raise CorruptState(f"directory {number} is its own ancestor")
         yield start, chain
+
+
+def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
+    """The directories that hold a name of the inode, each once, in order. Of a file with several names: those behind `after`,
+    read as they are asked for, and no more than a walk can reach."""
+    if inode.parent:
+        return (inode.parent,)
+    return (parent for parent, _ in islice(links_of(txn, inode.ino, after), REACH)) if has_links(inode) else ()
+
+
+def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, Names]]:
+    """All directories behind `after` that hold names of a file with several names, in order."""
+    for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
+        yield keys.number_at(key, 9), codec.decode_names(value)
+
+
+def has_links(inode: Inode) -> bool:
+    """Whether the inode is a file with several names, which has a record per directory in place of `parent`."""
+    return inode.nlink > 1 and not inode.is_dir

@@ -9,12 +9,10 @@ written through descriptors that were opened before.
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core.errors import FsError
-
-if TYPE_CHECKING:
-    from keelfs.core.model import Inode
+from keelfs.core.model import Inode
 
 IMMUTABLE: Final = 0x10  # FS_IMMUTABLE_FL
 APPEND: Final = 0x20  # FS_APPEND_FL

@@ -1,1 +1,1 @@
-"""File locks."""
+"""File locks: their rules as values, and their records in the state."""

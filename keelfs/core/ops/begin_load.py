@@ -20,6 +20,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import ORIGINS_MAX
 from keelfs.core.naming import require_volume_name
 from keelfs.core.ops import create_volume
+from keelfs.core.settings import parse_object, parse_settings
 from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
@@ -46,9 +47,9 @@ def apply(txn: WriteTxn, ctx: Context, op: BeginLoad) -> Result:
         str(first + at): {"prefix": one.prefix, "owned": one.owned, "last": one.last, "uuid": one.uuid}
         for at, one in enumerate(op.origins)
     }
-    settings = create_volume.parse_object(op.settings_json) | {"origins": origins}
+    settings = parse_object(op.settings_json) | {"origins": origins}
     text = json.dumps(settings, sort_keys=True, separators=(",", ":"))
-    create_volume.parse_settings(text)
+    parse_settings(text)
     # The trash comes with the dump or from finish_load: an inode created here would take the number of a node.
     without_trash = json.dumps(settings | {"trash_days": 0})
     made = create_volume.apply(txn, ctx, CreateVolume(op.name, without_trash, 0, 0, 0o755))

@@ -1,39 +1,23 @@
 """create_volume: create a volume with a name, a root directory, settings and an empty ledger. Result: first (its number), inode
 (the root).
-
-`settings_json` is stored unchanged. The state machine uses five of its fields (model.Settings): capacity_bytes and
-capacity_inodes (0 or absent = no limit; the root counts as one inode), inline_bytes (absent = 4096), acl (absent = true) and
-trash_days (absent = 0).
 """
 
 from __future__ import annotations
 
 import errno
-import json
 from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import CreateVolume, Result
 from keelfs.core.errors import FsError
-from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, Ino, Settings, Volume
+from keelfs.core.model import Ino, Volume
 from keelfs.core.naming import require_volume_name
+from keelfs.core.settings import parse_settings
 from keelfs.core.tree import directory, inode_creation, trash
 from keelfs.core.txn import WriteTxn
 
-SETTINGS_MAX: Final = 64 << 10
-_BRACKETS_MAX: Final = 256
 _VOLUMES_MAX: Final = 2**32 - 1
-
-#: Field of settings_json -> (default, maximum).
-_FIELDS: Final = {
-    "capacity_bytes": (0, 2**63 - 1),
-    "capacity_inodes": (0, 2**63 - 1),
-    "inline_bytes": (4096, INLINE_MAX),
-}
-#: Fields that other parts use and that can be changed later. They are checked here, but not stored separately.
-_OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000), "backup_last_s": (0, 2**40)}
-_TEXTS: Final = {"backup_error": 1000}
 
 
 def apply(txn: WriteTxn, ctx: Context, op: CreateVolume) -> Result:
@@ -62,43 +46,3 @@ def apply(txn: WriteTxn, ctx: Context, op: CreateVolume) -> Result:
     directory.store(txn, root)
     trash.switch(txn, ctx, root, settings.trash_days)
     return Result(inode=root, first=number)
-
-
-def parse_settings(text: str) -> Settings:
-    """The settings that the state machine uses; EINVAL if the text is not valid settings."""
-    fields = parse_object(text)
-    has_acl = fields.get("acl", True)
-    if type(has_acl) is not bool:
-        raise FsError(errno.EINVAL, "settings_json: acl is true or false")
-    if fields.get("durability", "async") not in DURABILITIES:
-        raise FsError(errno.EINVAL, f"settings_json: durability is one of {', '.join(DURABILITIES)}")
-    for name, bounds in _OTHERS.items():
-        _field(fields, name, *bounds)
-    for name, longest in _TEXTS.items():
-        value = fields.get(name, "")
-        if not isinstance(value, str) or len(value) > longest:
-            raise FsError(errno.EINVAL, f"settings_json: {name} is a text of at most {longest} characters")
-    trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
-    return Settings._make([*(_field(fields, name, *bounds) for name, bounds in _FIELDS.items()), has_acl, trash_days])
-
-
-def parse_object(text: str) -> dict[str, object]:
-    """The fields of the settings; EINVAL if the text is not a JSON object."""
-    # Deep nesting raises RecursionError at a depth that depends on the caller's stack, so it is refused before parsing.
-    if len(text) > SETTINGS_MAX or text.count("[") + text.count("{") > _BRACKETS_MAX:
-        raise FsError(errno.EINVAL, "settings_json is too long or too deep")
-    try:
-        text.encode()
-        fields = json.loads(text or "{}")
-    except ValueError as error:
-        raise FsError(errno.EINVAL, "settings_json is not JSON") from error
-    if not isinstance(fields, dict):
-        raise FsError(errno.EINVAL, "settings_json is not a JSON object")
-    return fields
-
-
-def _field(fields: dict[str, object], name: str, default: int, greatest: int) -> int:
-    value = fields.get(name, default)
-    if type(value) is not int or not 0 <= value <= greatest:
-        raise FsError(errno.EINVAL, f"settings_json: {name} is a whole number from 0 to {greatest}")
-    return value

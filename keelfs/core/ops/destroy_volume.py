@@ -19,7 +19,7 @@ from keelfs.core.entry import DestroyVolume, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.drop_clone import drop
-from keelfs.core.ops.session import STEP_WORK, close
+from keelfs.core.session_closing import STEP_WORK, close
 from keelfs.core.tree import inode_removal, tree_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 

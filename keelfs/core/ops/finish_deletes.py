@@ -10,7 +10,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_volume
 from keelfs.core.data import slice_uses
 from keelfs.core.entry import FinishDeletes, Result
-from keelfs.core.ops.create_volume import parse_object
+from keelfs.core.settings import parse_object
 from keelfs.core.txn import WriteTxn
 
 

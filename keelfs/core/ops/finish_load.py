@@ -17,7 +17,7 @@ from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.entry import FinishLoad, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import Volume
-from keelfs.core.ops.create_volume import parse_object, parse_settings
+from keelfs.core.settings import parse_object, parse_settings
 from keelfs.core.tree import directory, trash
 from keelfs.core.txn import WriteTxn
 

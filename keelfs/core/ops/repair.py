@@ -10,6 +10,7 @@ error stays the same:
 from __future__ import annotations
 
 import errno
+import hashlib
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -19,12 +20,17 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import usage
 from keelfs.core.invariants.records import require
 from keelfs.core.model import Correction, KeyChange, Usage
-from keelfs.core.repair.planned_changes import DIGEST_BYTES, digest
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 CHANGES_MAX: Final = 2000  # some 20 ms of the leader's time
+DIGEST_BYTES: Final = 16
 _ACCOUNTS: Final = (keys.TREE, keys.OWNER)
 _KEY_MAX: Final = 511
+
+
+def digest(value: bytes | None) -> bytes:
+    """The value that a change expects to find: 16 bytes for an existing value, empty if there is no key."""
+    return b"" if value is None else hashlib.blake2b(value, digest_size=DIGEST_BYTES).digest()
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Repair) -> Result:

@@ -8,25 +8,18 @@ unanswered changes again, which still take effect exactly once.
 from __future__ import annotations
 
 import errno
-from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.context import Context, load, load_volume
-from keelfs.core.data import slice_leases
-from keelfs.core.entry import CloseSession, Granted, OpenSession, Result
+from keelfs.core.entry import CloseSession, OpenSession, Result
 from keelfs.core.errors import FsError
-from keelfs.core.lock import lock_table
 from keelfs.core.model import CLOSING, Session
+from keelfs.core.session_closing import close, forget
 from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 TEXT_MAX: Final = 1024
-#: A session with more results does not become dormant. A mount has at most 4,096 unanswered requests.
-DORMANT_RESULTS_MAX: Final = 8192
-#: The work of one step of closing, in locks and results.
-STEP_WORK: Final = lock_table.STEP_WORK
-_ALL_SEQS: Final = 2**64 - 1
 
 
 def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
@@ -66,46 +59,13 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     locks. Closing a session that is not open is no error: an expiry and a detach can cross.
 
     A session with very many locks or results is CLOSING afterwards, and the leader repeats the operation, always with `keep`.
-    If the first step had no `keep`, it has set the acknowledged seq to _ALL_SEQS, and the later steps delete the session."""
+    If the first step had no `keep`, the later steps delete the session all the same."""
     if txn.get(keys.session(op.session)) is None:
         return Result()
     return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])
-
-
-def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, int]:
-    """One step of closing. Returns the granted requests and the work; if that is below STEP_WORK, it was the last step."""
-    value = txn.get(keys.session_acked(number))
-    acked = None if value is None else codec.decode_acked(value)
-    # A scan from the start would pass all the keys that the earlier steps have deleted.
-    done = acked.journaled if acked is not None and acked.seq == _ALL_SEQS else 0
-    granted, work = ((), 0) if done else lock_table.drop_session(txn, number)
-    if keep and acked is not None and acked.seq != _ALL_SEQS:
-        results = sum(1 for _ in islice(txn.scan(keys.results(number)), DORMANT_RESULTS_MAX + 1))
-        if results <= DORMANT_RESULTS_MAX:
-            dormant = 1 + results if work < STEP_WORK else CLOSING
-            txn.put(keys.session_acked(number), codec.encode_acked(*acked._replace(dormant=dormant)))
-            return granted, work
-    if work < STEP_WORK and (seqs := forget(txn, number, STEP_WORK - work, done)):
-        work, done = work + len(seqs), seqs[-1]
-    if work >= STEP_WORK and acked is not None:
-        txn.put(keys.session_acked(number), codec.encode_acked(_ALL_SEQS, acked.volume, CLOSING, done))
-    return granted, work
 
 
 def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """Close the session if the locks are damaged: they stay, and a repair removes them (I25)."""
     forget(txn, op.session)
     return Result(count=1)
-
-
-def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0) -> list[int]:
-    """Delete at most `limit` results after a seq, and the session if they were fewer. Returns their seqs."""
-    found = [key for key, _ in islice(txn.scan(keys.results(number), keys.result(number, after) if after else b""), limit)]
-    for key in found:
-        txn.delete(key)
-    if len(found) != limit:
-        txn.delete(keys.lease(number))
-        slice_leases.drop_session(txn, number)
-        txn.delete(keys.session_acked(number))
-        txn.delete(keys.session(number))
-    return [int.from_bytes(key[9:17]) for key in found]

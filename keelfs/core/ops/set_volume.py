@@ -19,7 +19,7 @@ from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.data import encoding, sources
 from keelfs.core.entry import Arrivals, Result, SetVolume
 from keelfs.core.errors import FsError
-from keelfs.core.ops.create_volume import parse_object, parse_settings
+from keelfs.core.settings import parse_object, parse_settings
 from keelfs.core.tree import inode_creation, trash
 from keelfs.core.txn import WriteTxn
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount
 from keelfs.core.inode import usage
-from keelfs.core.invariants import accounts
+from keelfs.core.invariants import State, accounts
 from keelfs.core.invariants.inode_table import DIRECTORY
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 _EMPTY: Final = KeptAccount(0, 0, 0, 0, None, 0, False)
 

@@ -7,22 +7,18 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
+from keelfs.core.inode.acl import Acl
+from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
-from keelfs.core.model import SYMLINK_MAX
+from keelfs.core.model import SYMLINK_MAX, Inode
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
-if TYPE_CHECKING:
-    from keelfs.core.inode.acl import Acl
-    from keelfs.core.invariants import State
-    from keelfs.core.model import Inode
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
-
-    _Lists = dict[int, tuple[int, Acl]]
+_Lists = dict[int, tuple[int, Acl]]
 
 #: The new target of a symbolic link whose target is lost.
 LOST_TARGET: Final = b"(target lost)"

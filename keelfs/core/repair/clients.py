@@ -8,19 +8,15 @@ order, and those that conflict with an earlier one are lost.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from keelfs.core import codec, keys
 from keelfs.core.data import slice_leases, slice_uses
+from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
 from keelfs.core.lock import locks
 from keelfs.core.lock.locks import LockSet
 from keelfs.core.model import CLOSING
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:

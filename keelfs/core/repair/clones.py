@@ -3,14 +3,9 @@ handled like any inode without a name (lost.py). Clones in progress end and can 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keelfs.core import keys
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
+from keelfs.core.invariants import State
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 
 def give_up(planned: PlannedChanges, state: State, notes: Notes) -> None:

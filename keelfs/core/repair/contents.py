@@ -7,19 +7,14 @@ data is lost, its extents are changed to refer to objects that do not exist, so 
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
 from keelfs.core import codec, keys
 from keelfs.core.data import extents
+from keelfs.core.invariants import State
 from keelfs.core.invariants.contents import fits
 from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
-from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.model import Extent
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
+from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:

@@ -7,19 +7,14 @@ invalid where it is is removed. If its inode has no other name, `lost.name_again
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from keelfs.core import codec, keys
+from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.model import FIRST_COOKIE
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.tree import directory
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
 
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:

@@ -8,17 +8,13 @@ from __future__ import annotations
 
 from array import array
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 from keelfs.core import codec, keys
+from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.tree import orphan_mark
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
 
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:

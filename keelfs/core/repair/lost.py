@@ -8,23 +8,19 @@ deleted.
 from __future__ import annotations
 
 from array import array
-from typing import TYPE_CHECKING, Final
+from collections.abc import Set
+from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.data import extents
+from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE, REGULAR, SYMLINK
 from keelfs.core.invariants.volumes import volume_inodes
 from keelfs.core.model import CHUNK_BYTES, DIRECTORY_SIZE, FIRST_COOKIE, ZEROS, Inode
 from keelfs.core.repair.entries import is_removed
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.tree import directory
 from keelfs.core.tree.inode_creation import counter, new_inode
-
-if TYPE_CHECKING:
-    from collections.abc import Set
-
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
 
 NAME: Final = b"lost+found"
 _FIFO: Final = 0o1

@@ -26,24 +26,8 @@ from keelfs.core.repair import (
     values,
     volumes,
 )
-from keelfs.core.repair.planned_changes import Change, PlannedChanges
+from keelfs.core.repair.planned_changes import Change, Notes, PlannedChanges
 from keelfs.core.txn import ReadTxn
-
-
-class Notes:
-    """What users must know besides the violations: what is lost, and what was moved."""
-
-    def __init__(self) -> None:
-        self.losses: list[str] = []
-        self.remarks: list[str] = []
-
-    def lost(self, text: str) -> None:
-        if text not in self.losses:
-            self.losses.append(text)
-
-    def made(self, text: str) -> None:
-        if text not in self.remarks:
-            self.remarks.append(text)
 
 
 class Plan(NamedTuple):

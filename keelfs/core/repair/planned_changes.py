@@ -6,9 +6,8 @@ scan sees the changes made before its call, even if there are more meanwhile.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.model import Inode
@@ -16,8 +15,6 @@ from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
 
 Pair = tuple[bytes, bytes]
-
-DIGEST_BYTES: Final = 16
 
 
 class Change(NamedTuple):
@@ -28,9 +25,20 @@ class Change(NamedTuple):
     new: bytes | None
 
 
-def digest(value: bytes | None) -> bytes:
-    """The value that a change expects to find: 16 bytes for an existing value, empty if there is no key."""
-    return b"" if value is None else hashlib.blake2b(value, digest_size=DIGEST_BYTES).digest()
+class Notes:
+    """What users must know besides the violations: what is lost, and what was moved."""
+
+    def __init__(self) -> None:
+        self.losses: list[str] = []
+        self.remarks: list[str] = []
+
+    def lost(self, text: str) -> None:
+        if text not in self.losses:
+            self.losses.append(text)
+
+    def made(self, text: str) -> None:
+        if text not in self.remarks:
+            self.remarks.append(text)
 
 
 class PlannedChanges:

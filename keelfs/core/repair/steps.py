@@ -12,8 +12,8 @@ from keelfs.core import codec, keys
 from keelfs.core.entry import Repair
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Correction, KeyChange
-from keelfs.core.ops.repair import CHANGES_MAX
-from keelfs.core.repair.planned_changes import Change, digest
+from keelfs.core.ops.repair import CHANGES_MAX, digest
+from keelfs.core.repair.planned_changes import Change
 
 #: Limit per operation: well below the limits of log entries and messages.
 STEP_BYTES: Final = 2 << 20

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from keelfs.core import codec, keys
 from keelfs.core.cluster import succession
 from keelfs.core.cluster.claims import decode
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
+from keelfs.core.invariants import State
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:

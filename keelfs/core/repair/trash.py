@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
-from keelfs.core.invariants import removals
+from keelfs.core.invariants import State, removals
 from keelfs.core.invariants.trash import is_leaving
-from keelfs.core.model import NAME_MAX
+from keelfs.core.model import NAME_MAX, Volume
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.tree import directory
 from keelfs.core.tree.trash import NAME, hour_name
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.model import Volume
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
 
 _HOUR: Final = re.compile(rb"\d{4,}-\d\d-\d\d-\d\d")
 

@@ -7,16 +7,13 @@ guessed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import keys
 from keelfs.core.access import grant_table
 from keelfs.core.data import extents
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
+from keelfs.core.invariants import State
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 #: Nothing else in the state has this information: these stay as they are, for a repair with a backup.
 _IRREPLACEABLE: Final = (keys.VOLUME,)

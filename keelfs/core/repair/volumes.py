@@ -3,25 +3,19 @@ violation is left, quarantines end (I44)."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keelfs.core import codec, keys
 from keelfs.core.cluster.forks import APART
 from keelfs.core.codec import Ledger
 from keelfs.core.data import extents
 from keelfs.core.errors import FsError
+from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.volumes import volume_bytes, volume_inodes
-from keelfs.core.model import ORIGIN_SHIFT, Settings, Usage
-from keelfs.core.ops.create_volume import parse_settings
+from keelfs.core.model import ORIGIN_SHIFT, Settings, Usage, Volume
 from keelfs.core.repair.lost import blank
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.settings import parse_settings
 from keelfs.core.tree.inode_creation import counter
-
-if TYPE_CHECKING:
-    from keelfs.core.invariants import State
-    from keelfs.core.model import Volume
-    from keelfs.core.repair.plan import Notes
-    from keelfs.core.repair.planned_changes import PlannedChanges
 
 
 def repair_roots(planned: PlannedChanges, state: State, notes: Notes) -> None:

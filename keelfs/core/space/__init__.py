@@ -1,1 +1,1 @@
-"""Space: what inodes cost, who is charged for it, and what limits allow."""
+"""Space: the accounts of volumes, directories, users and groups, and what their limits allow."""

@@ -38,12 +38,12 @@ from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount, Ledger, Names
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.ancestors import links_of, parents_of
 from keelfs.core.inode.inode_flags import TRASH, TRASHED, UNOWNED
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of, exceeds_soft
 from keelfs.core.model import AT, Inode, Limits, Settings, Usage
 from keelfs.core.space import budgets
 from keelfs.core.space.budgets import Removal, Stage
-from keelfs.core.tree.directory import links_of, parents_of
 from keelfs.core.txn import WriteTxn
 
 #: The id under which a volume stores the limits of new users and new groups: (uid_t) -1 is not a valid user.

@@ -11,12 +11,12 @@ from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.ancestors import parents_of
 from keelfs.core.inode.inode_flags import UNOWNED
 from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Inode, Usage
 from keelfs.core.space import budgets
 from keelfs.core.space.accounts import DEFAULT_ID
-from keelfs.core.tree.directory import parents_of
 from keelfs.core.txn import ReadTxn
 
 _NS: Final = 1_000_000_000

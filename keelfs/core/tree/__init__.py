@@ -1,1 +1,1 @@
-"""Directories and trees: names, the trash, removal, clones."""
+"""Changes of the file tree that several operations share: entries, creating and deleting inodes, the trash, clones."""

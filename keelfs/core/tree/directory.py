@@ -10,7 +10,7 @@ update the accounts: each name counts as an inode, and a file's bytes count once
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 
 from keelfs.core import codec, keys
@@ -18,7 +18,8 @@ from keelfs.core.codec import Names
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import ancestors, inode_flags
+from keelfs.core.inode import inode_flags
+from keelfs.core.inode.ancestors import has_links, links_of
 from keelfs.core.inode.permission import EXEC, WRITE, require
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of
 from keelfs.core.model import AT, Dentry, Inode
@@ -184,7 +185,7 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
     if inode.is_dir:
         accounting.move_tree(inode.ino, target)
     parent = target
-    if _has_links(inode):
+    if has_links(inode):
         _count_link(txn, inode, source, -1)
         _count_link(txn, inode, target, 1)
         parent = 0
@@ -193,34 +194,16 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
 
 def cost_to_gain(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
     """What a directory is charged for a new name of the inode."""
-    has_name = txn.get(keys.link(inode.ino, parent)) is not None if _has_links(inode) else inode.parent == parent
+    has_name = txn.get(keys.link(inode.ino, parent)) is not None if has_links(inode) else inode.parent == parent
     return Cost(0, 1) if has_name else ctx.accounting.cost_with_contents(inode)
 
 
 def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
     """What a directory is credited when it loses a name of the inode."""
-    if not _has_links(inode):
+    if not has_links(inode):
         return ctx.accounting.cost_with_contents(inode)
     names = _names_in(txn, inode, parent)
     return Cost(names.bytes if names.number == 1 else 0, 1)
-
-
-def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
-    """The directories that hold a name of the inode, each once, in order. Of a file with several names: those behind `after`,
-    read as they are asked for, and no more than a walk can reach (ancestors.py)."""
-    if inode.parent:
-        return (inode.parent,)
-    return (parent for parent, _ in islice(links_of(txn, inode.ino, after), ancestors.REACH)) if _has_links(inode) else ()
-
-
-def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, Names]]:
-    """All directories behind `after` that hold names of a file with several names, in order."""
-    for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
-        yield keys.number_at(key, 9), codec.decode_names(value)
-
-
-def _has_links(inode: Inode) -> bool:
-    return inode.nlink > 1 and not inode.is_dir
 
 
 def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> Names:

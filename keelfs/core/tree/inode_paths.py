@@ -9,7 +9,6 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.context import load
 from keelfs.core.inode import ancestors
-from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 _PAGE: Final = 256
@@ -23,7 +22,7 @@ def search(txn: ReadTxn, ino: int, limit: int) -> Iterator[bytes | None]:
         path = (yield from _of_directory(txn, inode.volume, ino)) if inode.nlink else None
         yield None if path is None else path or b"/"
         return
-    for parent in list(islice(directory.parents_of(txn, inode), limit)):
+    for parent in list(islice(ancestors.parents_of(txn, inode), limit)):
         base = (yield from _of_directory(txn, inode.volume, parent)) if limit else None
         if base is not None:
             for name in (yield from _names(txn, parent, ino, min(limit, inode.nlink))):

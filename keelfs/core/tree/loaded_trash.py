@@ -17,7 +17,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.loaded import LoadedNode
 from keelfs.core.model import NAME_MAX, TRASH_DAYS_MAX, Inode
-from keelfs.core.ops.create_volume import parse_settings
+from keelfs.core.settings import parse_settings
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.tree import directory, trash
 from keelfs.core.txn import WriteTxn
