@@ -30,6 +30,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
+from keelfs.base.retry import RetryPolicy
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.child import Child
@@ -47,7 +48,7 @@ PATIENCE_S: Final = 15.0
 _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
 _REMINDER_S: Final = 60.0
-_WAIT_MAX_S: Final = 5.0
+_RESTART: Final = RetryPolicy(_TICK_S, 5.0, immediate=3)
 
 _log = get_logger(__name__)
 
@@ -197,7 +198,7 @@ class Holder:
                 continue
             failures, deaths = (0, 0) if child.serves else (failures + 1, deaths + (child.error is None))
             self._note_failure(child, deaths)
-            self._pause(min(_TICK_S * 2 ** min(failures - 3, 10), _WAIT_MAX_S) if failures > 2 else 0.0)
+            self._pause(_RESTART.delay_s(failures))
 
     def _note_failure(self, child: Child, deaths: int) -> None:
         """Raises ClientError if the holder gives up."""

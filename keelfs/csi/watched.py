@@ -9,9 +9,10 @@ from http import HTTPStatus
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.csi.api import Api, ApiError, Json, Kind
 
-_WAITS_S: Final = (0.5, 30.0)  # after a failure: the first and the longest
+_RETRY: Final = RetryPolicy(0.5, 30.0)
 
 _log = get_logger(__name__)
 
@@ -33,13 +34,14 @@ async def follow(
 ) -> None:
     """List, then watch, until it is cancelled. `relist` returns the list's version. `take` gets each changed object, and
     whether it is gone. `troubled` gets each error, and "" for each answer."""
-    version, wait_s = "", _WAITS_S[0]
+    version, backoff = "", Backoff(_RETRY)
     while True:
         try:
             version = version or await relist()
             async with contextlib.aclosing(api.watch(kind, version, namespace, labels=labels, fields=fields)) as changes:
                 async for what, one in changes:
-                    version, wait_s = one["metadata"]["resourceVersion"], _WAITS_S[0]
+                    version = one["metadata"]["resourceVersion"]
+                    backoff.reset()
                     troubled("")
                     if what != "BOOKMARK":
                         take(one, what == "DELETED")
@@ -48,8 +50,7 @@ async def follow(
             if error.status not in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
                 _log.warning("cannot follow the changes", kind=kind.name, why=str(error))
                 troubled(str(error))
-        await asyncio.sleep(wait_s)
-        wait_s = min(2 * wait_s, _WAITS_S[1])
+        await asyncio.sleep(backoff.next())
 
 
 class Watched:

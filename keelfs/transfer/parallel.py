@@ -9,13 +9,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
+from keelfs.base.retry import RetryPolicy
 from keelfs.objects.object_store import ObjectStoreError
 
 Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], Awaitable[asyncio.Task[None]]]
 
 T = TypeVar("T")
 
-_PAUSES_S: Final = (0.5, 2.0, 8.0)
+_RETRY: Final = RetryPolicy(0.5, 8.0, growth=4.0)
+_RETRIES: Final = 3
 
 
 @contextlib.asynccontextmanager
@@ -64,13 +66,13 @@ class Threads:
         """Like `run`, but repeats the call after temporary errors."""
 
         def repeat() -> T:
-            for pause_s in _PAUSES_S:
+            for retries in range(_RETRIES):
                 try:
                     return call()
                 except ObjectStoreError as error:
                     if not error.transient:
                         raise
-                time.sleep(pause_s)
+                time.sleep(_RETRY.delay_s(retries))
             return call()
 
         return self.run(repeat)

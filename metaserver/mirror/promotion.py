@@ -14,6 +14,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core import entry as ops
 from keelfs.core.cluster import claims, succession
 from keelfs.core.errors import FsError
@@ -120,11 +121,10 @@ class Siblings:
         self._told: set[str] = set()
 
     async def run(self) -> None:
-        wait_s = TELL_S
+        backoff = Backoff(RetryPolicy(TELL_S, _REFUSED_S))
         while waiting := [one for one in claims.all_claims(self._resources.store) if one.cluster not in self._told]:
             await asyncio.gather(*(self._tell(one.cluster, one.source) for one in waiting))
-            await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, _REFUSED_S)
+            await asyncio.sleep(backoff.next())
 
     async def _tell(self, cluster: str, source: str) -> None:
         request = changelog_pb2.FollowOwnerRequest(source=self._resources.admins(), cluster=self._resources.cluster_id())

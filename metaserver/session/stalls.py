@@ -18,6 +18,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.retry import RetryPolicy
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, connected
 from keelfs.metaserver.session.streams import Ending
@@ -88,7 +89,7 @@ class Stalls:
 
     def _ending(self, stalls: list[tuple[float, admin_pb2.Stall]], request: int) -> Ending | None:
         at_s, last = stalls[-1]
-        left_s = at_s + min(REFUSED_S * 2 ** (len(stalls) - 1), REFUSED_MAX_S) - self._clock()
+        left_s = at_s + RetryPolicy(REFUSED_S, REFUSED_MAX_S).delay_s(len(stalls) - 1) - self._clock()
         detail = (
             f"a {last.operation} request of {last.identity or 'this client'} has stalled the leader for {last.seconds:.1f} s, "
             f"so this client is refused for {math.ceil(left_s)} s more; stop the program that sent it, and report a bug"

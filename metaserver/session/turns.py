@@ -235,7 +235,7 @@ class Lane:
         self.share.charge(spent_s)
         self.share.wake()
 
-    def put_off(self, work: Callable[[], None], size: int = 0) -> None:
+    def put_off(self, work: Callable[[], object], size: int = 0) -> None:
         """Run `work` after all earlier frames."""
         self._frames.append(_Job(work, size))
         self.hold(size)

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 
 log = get_logger(__name__)
 
@@ -59,12 +60,11 @@ class PeerDialer:
         while True:
             await self._alone.wait()
             await asyncio.sleep(self._patience * rng.uniform(1.0, 1.5))
-            delay = timing.first_s
+            backoff = Backoff(RetryPolicy(timing.first_s, timing.most_s, jitter=0.5), rng=rng)
             while self._alone.is_set():
                 try:
                     await self._attempt()
                 except Exception:  # a bug; but a node that stopped dialing would be worse
                     log.exception("an attempt to reach another node failed")
                 if self._alone.is_set():
-                    await asyncio.sleep(delay * rng.uniform(0.5, 1.0))
-                    delay = min(2 * delay, timing.most_s)
+                    await asyncio.sleep(backoff.next())

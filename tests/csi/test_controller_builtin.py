@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from keelfs.base.errors import ClientError
+from keelfs.base.retry import RetryPolicy
 from keelfs.csi.api import CLAIM, CSI_NODE, NODE, ApiError, Json, Kind
 from keelfs.csi.controller.builtin import claims, health, secret_names
 from keelfs.csi.controller.builtin.work_queue import WorkQueue
@@ -84,7 +85,7 @@ async def test_a_key_runs_again_after_a_failure_or_a_change_but_never_twice_at_a
         if len(seen) in (4, 6):
             raise (ClientError if len(seen) == 4 else KeyError)("it fails")
 
-    queue = WorkQueue(reconcile, (0.001, 0.002))
+    queue = WorkQueue(reconcile, RetryPolicy(0.001, 0.002))
     running = asyncio.create_task(queue.run())
     queue.add("key")
     queue.add("key")

@@ -32,6 +32,7 @@ from keelfs.admin.stores.garbage import needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.cluster import chosen
 from keelfs.core.cluster.chosen import Part
 from keelfs.objects import garbage, ownership, sharing
@@ -53,8 +54,7 @@ DELAY_S: Final = 600.0
 YOUNG_S: Final = 3600.0
 _POLL_S: Final = 1.0
 _REPORT_S: Final = 1.0
-_BACKOFF_FIRST_S: Final = 0.5
-_BACKOFF_MAX_S: Final = 30.0
+_RETRY: Final = RetryPolicy(0.5, 30.0)
 
 T = TypeVar("T")
 
@@ -329,7 +329,7 @@ class Worker:
 
     def _insist(self, step: Callable[[], T]) -> T:
         """Run a step; if the worker is patient, repeat it until it succeeds."""
-        delay_s = _BACKOFF_FIRST_S
+        backoff = Backoff(_RETRY)
         while True:
             try:
                 done = step()
@@ -341,8 +341,7 @@ class Worker:
                 if not self._trouble:
                     _log.warning("a store does not work; trying again", why=str(error))
                 self._trouble = str(error)
-            self._sleep(delay_s)
-            delay_s = min(2 * delay_s, _BACKOFF_MAX_S)
+            self._sleep(backoff.next())
 
     def _report(self, index: int = 0, now_ns: int = 0) -> None:
         """Report the progress to the mirror, if it has changed."""

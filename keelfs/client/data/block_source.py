@@ -17,13 +17,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import random
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.url_source import RENEWALS_MAX, Place, UrlSource
 from keelfs.objects import block
@@ -56,8 +56,6 @@ _RECENT_PACKS: Final = 32
 #: Segments of random reads from a cache group that stay in memory. Fresh memory for more would cost an eighth of each read.
 _RECENT_RANGES: Final = 16
 _TRAILERS_MAX: Final = 1024
-_BACKOFF_FIRST_S: Final = 0.1
-_BACKOFF_MAX_S: Final = 5.0
 _SHIFT: Final = 16
 _MASK: Final = SEGMENT_BYTES - 1
 assert 1 << _SHIFT == SEGMENT_BYTES
@@ -94,6 +92,7 @@ class BlockSource:
         self._cache = cache
         self._threads = read_threads
         self._clock = clock
+        self._retry_policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=settings.read_deadline_s)
         self._get_again = store.get_again if isinstance(store, SecondCopies) else store.get
         self._in_place = store if isinstance(store, InPlaceReads) else None
         nearest = cache if cache is not None else store
@@ -359,18 +358,16 @@ class BlockSource:
 
     async def _insist(self, ref: BlockRef, load: Callable[[], Awaitable[Loaded]]) -> Loaded:
         """Repeat `load` until it succeeds, fails permanently, or the deadline has passed."""
-        deadline_s = self._clock.time() + self._settings.read_deadline_s
-        delay_s = _BACKOFF_FIRST_S
+        backoff = Backoff(self._retry_policy, clock=self._clock.time)
         while True:
             try:
                 return await load()
             except (ObjectMissing, UrlNeeded):
                 raise
             except ObjectStoreError as error:
-                if not error.transient or self._clock.time() + delay_s > deadline_s:
+                if not error.transient or backoff.is_exhausted:
                     raise _failed(ref, error) from error
-                await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
-                delay_s = min(2 * delay_s, _BACKOFF_MAX_S)
+                await self._clock.sleep(backoff.next())
 
     # in worker threads
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.session.redial import Backoff
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects import ownership
 from keelfs.objects.layout import object_keys
 from keelfs.objects.object_store import ObjectStoreError
@@ -36,8 +36,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 30.0
 #: Slices per batch. A batch must be finished before its claim expires.
 CLAIM_SLICES: Final = 64
-RETRY_FIRST_S: Final = 1.0
-RETRY_LONGEST_S: Final = 60.0
+_RETRY: Final = RetryPolicy(1.0, 60.0, jitter=0.5)
 CLOSE_S: Final = 5.0
 
 _log = get_logger(__name__)
@@ -65,7 +64,7 @@ class DeleteWorker:
         self._block_bytes = block_bytes
         self._holder = holder
         self._clock = clock or LoopClock()
-        self._backoff = Backoff(rng or random.Random(), RETRY_FIRST_S, RETRY_LONGEST_S, at_once=False)
+        self._backoff = Backoff(_RETRY, rng=rng)
         self._woken = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="keelfs-delete")
         self._task: asyncio.Task[None] | None = None

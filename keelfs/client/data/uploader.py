@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import random
 from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from keelfs.objects.block import Buffer, Proof
     from keelfs.objects.object_store import ObjectStore
 
-_BACKOFF_FIRST_S: Final = 0.1
-_BACKOFF_MAX_S: Final = 5.0
 _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
     ObjectStoreFull: errno.ENOSPC,
     ObjectDenied: errno.EACCES,
@@ -63,6 +61,7 @@ class Uploader:
         self._cache = cache
         self._threads = threads
         self._clock = clock
+        self._retry_policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=settings.upload_deadline_s)
         self._behind = BackgroundTasks()
         self.uploaded_bytes = 0
         self.retries = 0
@@ -79,22 +78,20 @@ class Uploader:
     async def _insist(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
         key = object_key(self._settings.volume, slice_id, number, len(payload))
         block_id = BlockId(self._settings.uuid, slice_id, number, len(payload))
-        deadline_s = self._clock.time() + self._settings.upload_deadline_s
-        delay_s = _BACKOFF_FIRST_S
+        backoff = Backoff(self._retry_policy, clock=self._clock.time)
         while True:
             try:
                 digest = await self._attempt(key, payload, block_id)
                 self.uploaded_bytes += len(payload)
                 return digest
             except ObjectStoreError as error:
-                if given_up() or not error.transient or self._clock.time() + delay_s > deadline_s:
+                if given_up() or not error.transient or backoff.is_exhausted:
                     _log.error("cannot write to the object store", key=key, error=str(error))
                     raise FsError(_ERRNO.get(type(error), errno.EIO), str(error)) from error
-                if not self.retries or delay_s >= _BACKOFF_MAX_S:
+                if not self.retries or self._retry_policy.delay_s(backoff.retries) == self._retry_policy.max_s:
                     _log.warning("the object store accepts no data; trying again", key=key, error=str(error))
                 self.retries += 1
-                await self._clock.sleep(delay_s * random.uniform(0.5, 1.0))
-                delay_s = min(2 * delay_s, _BACKOFF_MAX_S)
+                await self._clock.sleep(backoff.next())
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task in the background. Only `settle` waits for it."""

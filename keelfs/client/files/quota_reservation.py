@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
 from keelfs.client.session.meta_api import EXPIRED
 from keelfs.protos import meta_pb2 as pb
@@ -41,7 +42,7 @@ STEP_MAX: Final = 64 << 20
 PLACE_S: Final = 30.0
 PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
-PAUSE_S: Final = 0.01  # first pause between requests while other mounts are asked to return room; doubles
+_RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return room
 GIVE_UP_S: Final = 10.0
 
 
@@ -115,7 +116,7 @@ class QuotaReservation:
     async def claim(self, file: OpenFile, offset: int, length: int) -> int:
         """Take room for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller holds
         `file.exclusive`. Raises FsError: EDQUOT or ENOSPC if there is no room, or any other error of the metadata service."""
-        until, pause_s = self._now() + GIVE_UP_S, PAUSE_S
+        until, backoff = self._now() + GIVE_UP_S, Backoff(_RETRY)
         while True:
             growth = file.data.growth(offset, length)
             if growth is None:
@@ -127,8 +128,7 @@ class QuotaReservation:
                 pool, short = await self._ask(file, growth)
             except FsError as error:
                 if error.errno == errno.EAGAIN and self._now() < until:
-                    await self._time.sleep(pause_s)
-                    pause_s = min(2 * pause_s, 0.2)
+                    await self._time.sleep(backoff.next())
                     continue
                 if error.errno not in (errno.EAGAIN, errno.EDQUOT, errno.ENOSPC):
                     raise

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import protocol
@@ -111,7 +112,7 @@ class Peers:
         self._failures = {key: known for key, known in self._failures.items() if now_s - known[1] < _FORGIVEN_S}
         count, _ = self._failures.get(member.key, (0, 0.0))
         self._failures[member.key] = (min(count + 1, 16), now_s)
-        pause_s = min((UNFIT_PAUSE_S if isinstance(error, MemberUnfit) else PAUSE_S) * 2**count, _PAUSE_MAX_S)
+        pause_s = RetryPolicy(UNFIT_PAUSE_S if isinstance(error, MemberUnfit) else PAUSE_S, _PAUSE_MAX_S).delay_s(count)
         _log.warning("avoiding a member of the cache group", host=member.host, port=member.port, why=str(error))
         self._close_idle(member.key)
         self.avoided[member.key] = asyncio.create_task(self._await_return(member, pause_s))
@@ -143,12 +144,13 @@ class Peers:
             self._close_idle(key)
 
     async def _await_return(self, member: Member, pause_s: float) -> None:
+        pings = Backoff(RetryPolicy(2 * pause_s, _PING_PAUSE_MAX_S))
         while member.key in self._membership.members:
             await asyncio.sleep(pause_s)
             if await self._answers_ping(member):
                 _log.info("a member of the cache group answers again", host=member.host, port=member.port)
                 break
-            pause_s = min(2 * pause_s, _PING_PAUSE_MAX_S)
+            pause_s = pings.next()
         del self.avoided[member.key]
 
     async def _exchange(

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.model import SPILL_MAX
 
 if TYPE_CHECKING:
@@ -37,8 +38,7 @@ OPEN_S: Final = 0.5
 UPLOAD_S: Final = 10.0
 RECALLED_S: Final = 2.0
 #: The pause after a spill. It doubles with each one, so that a slow store cannot fill the metadata.
-PAUSE_S: Final = 30.0
-PAUSE_MAX_S: Final = 3600.0
+PAUSES: Final = RetryPolicy(30.0, 3600.0)
 #: How much data may be waiting for the store, and so how much can spill at a time.
 UNSTORED_MAX: Final = 12 << 20
 PACK_MAX: Final = 4 << 20
@@ -74,7 +74,7 @@ class Packer:
         self._clock = clock
         self._uploading: set[FilePack] = set()
         self._next_slice: int | None = None
-        self._pause_s = PAUSE_S
+        self._pauses = Backoff(PAUSES)
         self._paused_until_s = -math.inf
 
     @property
@@ -175,15 +175,15 @@ class Packer:
             return
         now_s = self._clock.time()
         if not self.is_paused:
-            is_repeated = now_s < self._paused_until_s + PAUSE_MAX_S
-            self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S) if is_repeated else PAUSE_S
-            self._paused_until_s = now_s + self._pause_s
+            if now_s >= self._paused_until_s + PAUSES.max_s:
+                self._pauses.reset()
+            self._paused_until_s = now_s + self._pauses.next()
         _log.warning(
             "the object store did not take the data of closed files, so it goes into the metadata. Check the store; "
             "`keelfs compact` moves the data there later",
             why=why,
             bytes=pack.size,
-            close_waits_for_s=self._pause_s,
+            close_waits_for_s=round(self._paused_until_s - now_s),
         )
         self._finish(pack)
         self.on_ready()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import RetryPolicy
 from keelfs.csi.node import mount_pod
 from keelfs.fuseclient.takeover.status import State
 
@@ -24,8 +25,8 @@ if TYPE_CHECKING:
 _RESTART_S: Final = 5.0
 _UNSEEN_S: Final = 10.0  # the kubelet learns of a new pod within this time
 _LOOK_MAX_S: Final = 10.0
-_PAUSE_MAX_S: Final = 30.0  # between pods that never serve
-_UPGRADE_PAUSE_MAX_S: Final = 600.0  # the same while an older pod serves: each attempt makes programs wait
+_RETRY: Final = RetryPolicy(1.0, 30.0)  # between pods that never serve
+_UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod serves: each attempt makes programs wait
 
 _log = get_logger(__name__)
 
@@ -85,8 +86,8 @@ class Succession:
 
     async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> None:
         record, now_s = self._record, time.monotonic()
-        longest_s = _UPGRADE_PAUSE_MAX_S if holder and not self._state.is_leaving(holder) else _PAUSE_MAX_S
-        if self._failures and now_s < self._created_s + min(longest_s, 2.0 ** min(self._failures, 10)):
+        retry = _UPGRADE_RETRY if holder and not self._state.is_leaving(holder) else _RETRY
+        if self._failures and now_s < self._created_s + retry.delay_s(self._failures):
             return
         self._failures, self._created_s = self._failures + 1, now_s
         if self._exists:  # otherwise the last request may have taken effect after all, so keep its name

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import RetryPolicy
 from keelfs.csi import api as kinds
 from keelfs.csi.api import Api, ApiError, Json
 from keelfs.csi.extracts import Extracts
@@ -24,8 +25,7 @@ from keelfs.csi.parameters import VolumeAttributes
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, Secret, values
 from keelfs.csi.sidecar import layout
 
-_AGAIN_S: Final = 1.0
-_AGAIN_MAX_S: Final = 120.0
+_RETRY: Final = RetryPolicy(1.0, 120.0)
 _REWRITE_S: Final = 10.0  # at least, between the writes for new pods
 _ROUND_S: Final = 0.5
 _WRITES_MAX: Final = 8  # in a round
@@ -63,7 +63,7 @@ class _Schedule:
     due_s: float
     pod: str = ""  # the uid of the newest user
     tried_s: float = float("-inf")
-    wait_s: float = _AGAIN_S  # after the next failure
+    failures: int = 0  # in a row
 
 
 class Renewer:
@@ -102,7 +102,7 @@ class Renewer:
         """The latest first: after a start all are due, and a new pod should not wait for the others."""
         now_s = self._clock()
         due = sorted((item for item in self._schedules.items() if item[1].due_s <= now_s), key=lambda item: -item[1].due_s)
-        due.sort(key=lambda item: item[1].wait_s > _AGAIN_S)  # failing ones must not crowd out the others
+        due.sort(key=lambda item: item[1].failures > 0)  # failing ones must not crowd out the others
         await asyncio.gather(*(self._renew(*item) for item in due[:_WRITES_MAX]))
 
     async def _renew(self, need: Need, schedule: _Schedule) -> None:
@@ -111,13 +111,13 @@ class Renewer:
             await _write(self._api, need, now_s, self._ttl_s)
         except Exception as failure:  # one odd object must not stop the webhook; the message might quote a Secret
             error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
-            schedule.due_s, schedule.wait_s = now_s + schedule.wait_s, min(2 * schedule.wait_s, _AGAIN_MAX_S)
+            schedule.due_s, schedule.failures = now_s + _RETRY.delay_s(schedule.failures), schedule.failures + 1
             _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))
             pod = {"name": self._users[schedule.pod].name, "namespace": need.namespace, "uid": schedule.pod}
             why = f"no token for the claim {need.claim}: {error}"
             await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, "TokenFailed", why, warning=True)
         else:
-            schedule.due_s, schedule.wait_s = now_s + self._ttl_s / 3, _AGAIN_S
+            schedule.due_s, schedule.failures = now_s + self._ttl_s / 3, 0
 
 
 async def _write(api: Api, need: Need, now_s: float, ttl_s: int) -> None:

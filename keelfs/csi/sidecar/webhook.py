@@ -21,6 +21,7 @@ from starlette.routing import Route
 from keelfs import web_server
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.csi.api import Api
 from keelfs.csi.sidecar import admission
 from keelfs.csi.sidecar.certificate import Certificate
@@ -30,7 +31,7 @@ from keelfs.csi.sidecar.tokens import Renewer
 _BODY_BYTES_MAX: Final = 2 << 20
 _BODY_S: Final = 10.0
 _CERTIFICATE_EVERY_S: Final = 30.0
-_AGAIN_S: Final = 1.0
+_RETRY: Final = RetryPolicy(1.0, _CERTIFICATE_EVERY_S)
 #: The server ends idle connections, and a request that met such an end would let a pod in without its sidecars.
 _CLOSE: Final = {"Connection": "close"}
 
@@ -83,11 +84,10 @@ async def _keep_fresh(certificate: Certificate) -> None:
 
 
 async def _refresh(certificate: Certificate) -> None:
-    wait_s = _AGAIN_S
+    backoff = Backoff(_RETRY)
     while True:
         try:
             return await certificate.refresh(time.time())
         except ClientError as error:
             _log.warning("the certificate was not checked; trying again", why=str(error))
-        await asyncio.sleep(wait_s)
-        wait_s = min(2 * wait_s, _CERTIFICATE_EVERY_S)
+        await asyncio.sleep(backoff.next())

@@ -9,20 +9,21 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.csi.api import Json
 from keelfs.csi.controller.builtin.objects import at
 
 WORKERS: Final = 32
 _SHARE: Final = 8  # of one namespace, whose clones or dead servers must not hold up the others
-WAITS_S: Final = (1.0, 60.0)  # after a failure: the first and the longest
+RETRY: Final = RetryPolicy(1.0, 60.0)
 
 _log = get_logger(__name__)
 
 
 class WorkQueue:
-    def __init__(self, reconcile: Callable[[str], Awaitable[None]], waits_s: tuple[float, float] = WAITS_S) -> None:
+    def __init__(self, reconcile: Callable[[str], Awaitable[None]], retry: RetryPolicy = RETRY) -> None:
         self._reconcile = reconcile
-        self._waits_s = waits_s
+        self._retry = retry
         self._ready: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
         self._changed: dict[str, asyncio.Event] = {}  # of the keys that are queued, running or waiting after a failure
         self._turns = asyncio.Semaphore(WORKERS)
@@ -43,7 +44,7 @@ class WorkQueue:
                 tasks.create_task(self._settle(*await self._ready.get()))
 
     async def _settle(self, key: str, namespace: str) -> None:
-        changed, wait_s = self._changed[key], self._waits_s[0]
+        changed, backoff = self._changed[key], Backoff(self._retry)
         share = self._shares.setdefault(namespace, asyncio.Semaphore(_SHARE))
         while True:
             async with share, self._turns:
@@ -53,13 +54,12 @@ class WorkQueue:
                 del self._changed[key]
                 return
             if not is_done:
-                await asyncio.sleep(self._waits_s[0])  # even after a change: the attempt itself may have made it
+                await asyncio.sleep(self._retry.first_s)  # even after a change: the attempt itself may have made it
                 try:
-                    async with asyncio.timeout(wait_s - self._waits_s[0]):
+                    async with asyncio.timeout(backoff.next() - self._retry.first_s):
                         await changed.wait()
                 except TimeoutError:
                     pass
-                wait_s = min(2 * wait_s, self._waits_s[1])
 
     async def _attempt(self, key: str) -> bool:
         try:
