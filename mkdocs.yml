@@ -124,16 +124,19 @@ nav:
       - Design:
           - ARCHITECTURE.md
           - internals/raft.md
+          - internals/takeover.md
           - internals/invariants.md
           - internals/decisions/README.md
           - PLAN.md
       - Formats:
           - internals/client-protocol.md
           - internals/peer-protocol.md
+          - internals/cache-group-protocol.md
           - internals/keyspace.md
           - internals/wal.md
           - internals/state-images.md
           - internals/objects.md
+          - internals/dump-format.md
       - Tests:
           - internals/testing.md
           - internals/simulator.md

@@ -1,4 +1,4 @@
-"""What members say to each other: a handshake, then one request at a time (docs/concepts/cache-groups.md, "Protocol").
+"""What members say to each other: a handshake, then one request at a time (docs/internals/cache-group-protocol.md).
 
 Objects travel exactly as they are stored, followed by their hashes (objects/block.py). All functions raise MemberFailed.
 """
