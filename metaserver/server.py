@@ -41,6 +41,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.access.trust import Trust
 from keelfs.metaserver.activity.history import UsageHistory
+from keelfs.metaserver.admin import stall_notices
 from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService
@@ -50,7 +51,6 @@ from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.leader.leader_state import ServerResources
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.node_time import NodeTime
@@ -59,8 +59,10 @@ from keelfs.metaserver.port.health import Health
 from keelfs.metaserver.port.ports import Ports, Ready
 from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
-from keelfs.metaserver.replica.replication import NodeState, Replication, replication_for
+from keelfs.metaserver.replica.node_state import NodeState
+from keelfs.metaserver.replica.replication import Replication, replication_for
 from keelfs.metaserver.replica.self_verification import SelfVerification
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.permits import REVIEW_S
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
@@ -261,7 +263,7 @@ class Server:
         self._start_task(self._watch_log, "log")
         self._start_task(self._time.run, "time")
         self._start_task(self._watch_health, "health")
-        self._start_task(partial(self.resources.stalls.run, self.config, self._members), "stalls")
+        self._start_task(partial(stall_notices.run, self.resources.stalls, self.config, self._members), "stalls")
         if self._verification is not None and self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")
         if self.config.dashboard_command:

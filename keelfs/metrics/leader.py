@@ -15,7 +15,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.activity.totals import OTHER
-from keelfs.metaserver.admin.status import usage_of
+from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.replica import backup_state
 from keelfs.metrics import reports
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from keelfs.core.model import Volume
-    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leader_state import LeaderState
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.server import Server
     from keelfs.protos import admin_pb2, report_pb2
 

@@ -30,7 +30,6 @@ from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
@@ -54,7 +53,7 @@ class Guard:
     grant: Grant
     subtree: Subtree
     session: int
-    open_files: OpenFiles
+    may_be_open: Callable[[int, int], bool]  # by session and inode
     secret: bytes  # of this leadership, for `proof`
 
     @property
@@ -85,7 +84,7 @@ class Guard:
 
     def sees(self, inode: Inode) -> bool:
         """Whether the inode exists for this session. An open file stays usable when it is removed or moved out."""
-        return (not inode.is_dir and self.open_files.may_be_open(self.session, inode.ino)) or self.subtree.contains(inode)
+        return (not inode.is_dir and self.may_be_open(self.session, inode.ino)) or self.subtree.contains(inode)
 
     def require(self, ino: int, *masks: int) -> Inode | None:
         """The inode, if it exists for this session and the grant's users have one of these permissions. None if only this

@@ -22,7 +22,7 @@ from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.model import Settings, Volume
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.status import usage_of
+from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.raft.log import atomic_file
 from keelfs.raft.log.disk import RealDisk

@@ -31,10 +31,11 @@ from keelfs.protos.latency import Durations, quantile_s
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.admin.hints import Seen
-    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.resources import ServerResources
 
 LISTED_MAX: Final = 20
 PAGE_DEFAULT: Final = 50

@@ -22,13 +22,15 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
+from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
 from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.refusals import answering, streaming
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.replica import log_format, slices_in_use
+from keelfs.metaserver.replica import log_format, quota_accounts, slices_in_use
+from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.settings import check_stores, check_volume_name, encodings_in, fill, store_to_sign_for, without_keys
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
@@ -37,11 +39,11 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from keelfs.core.model import Inode, Volume
-    from keelfs.metaserver.admin.cluster_admin import Local
-    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.admin.tenant import Scope
-    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 
@@ -64,7 +66,7 @@ async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str) -> i
 class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     """Implements protos/admin.proto."""
 
-    def __init__(self, resources: ServerResources, leadership: Leadership, local: Local) -> None:
+    def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
         super().__init__(resources, leadership, local)
         self._dumps = Dumps(resources)
         self._viewing = asyncio.Lock()
@@ -214,7 +216,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         return self._volume(volume, doomed[volume.id])
 
     def _volume(self, volume: Volume, doomed: int) -> admin_pb2.Volume:
-        usage, held = status.usage_of(self._txn, volume), quarantine.find(self._txn, volume.id)
+        usage, held = usage_of(self._txn, volume), quarantine.find(self._txn, volume.id)
         return admin_pb2.Volume(
             name=volume.name,
             id=volume.id,
@@ -268,11 +270,11 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
         async with leader_state.without_leases(volume.id, tops=call.tops(volume.name)):
             volume, found = self._account(request.whose, call, changes=True)
-            limits = quota_admin.changed_limits(found.held, request)
+            limits = quota_accounts.changed_limits(found.held, request)
             change = ops.SetQuota(volume.id, found.kind, found.number, limits)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("quota changed", volume=volume.name, kind=found.kind, number=found.number, limits=limits)
-        now = quota_admin.account(self._txn, volume, found.kind, found.number)
+        now = quota_accounts.account(self._txn, volume, found.kind, found.number)
         return (await self._quotas(volume, [now], call))[0]
 
     @answering
@@ -287,12 +289,12 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         if call.tenant is not None:
             call.tenant.scopes(request.volume)  # refuses before the volume is looked up
         volume = self._find(request.volume)
-        async for page in quota_admin.limited(self._txn, volume, everybody=request.all):
+        async for page in quota_accounts.limited(self._txn, volume, everybody=request.all):
             if shown := page if call.tenant is None else call.tenant.accounts(volume.name, page):
                 yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, shown, call))
 
-    async def _quotas(self, volume: Volume, accounts: list[quota_admin.Account], call: Call) -> list[admin_pb2.Quota]:
-        found = await quota_admin.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
+    async def _quotas(self, volume: Volume, accounts: list[quota_accounts.Account], call: Call) -> list[admin_pb2.Quota]:
+        found = await quota_accounts.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
         for quota in found:
             quota.since_ns = self._resources.time.shown_ns(quota.since_ns)
         if call.tenant is not None:
@@ -313,12 +315,12 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         reply.total_only = hides
         return reply
 
-    def _account(self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool) -> tuple[Volume, quota_admin.Account]:
+    def _account(self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool) -> tuple[Volume, quota_accounts.Account]:
         number = whose.number if call.tenant is None else call.tenant.account(whose, changes=changes)
         volume = self._find(whose.volume)
         if whose.kind == ops.QUOTA_DIRECTORY and not number:
             number = self._inode(admin_pb2.InodeInfoRequest(volume=whose.volume, path=whose.path)).ino
-        return volume, quota_admin.account(self._txn, volume, whose.kind, number)
+        return volume, quota_accounts.account(self._txn, volume, whose.kind, number)
 
     # --- the server ---
 

@@ -28,11 +28,11 @@ from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.admin.tenant import Tenant
     from keelfs.metaserver.changelog.log import Piece
-    from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.resources import ServerResources
 
 #: The limit on concurrent streams: each takes time on the event loop while there are many changes.
 READERS_MAX: Final = 64

@@ -12,8 +12,7 @@ import contextlib
 import errno
 import os
 import uuid
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
@@ -22,17 +21,17 @@ from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import formats
 from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.protos import admin_pb2
 from keelfs.raft import membership
 from keelfs.raft.api import PeerProgress
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
-    from pathlib import Path
 
-    from keelfs.metaserver.admin.gate import Call
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.raft.api import ClusterControl
     from keelfs.raft.membership import Membership
 
@@ -45,44 +44,10 @@ DIGEST_WAIT_MAX_S: Final = 600.0
 _UNKNOWN: Final = PeerProgress(reachable=False, match_index=0)
 
 
-class StateDigest(Protocol):
-    """The digest of the whole state at one index."""
-
-    @property
-    def index(self) -> int: ...
-    @property
-    def state(self) -> bytes: ...
-    @property
-    def chain(self) -> bytes: ...
-    @property
-    def keys(self) -> int: ...
-
-
-@dataclass(frozen=True, slots=True)
-class SavedImage:
-    """A file with the state as of `index`. The caller must remove it."""
-
-    path: Path
-    index: int
-
-
-class Local(Protocol):
-    """Operations of this node alone, in a cluster or not."""
-
-    async def mark(self) -> int:
-        """Have every node compute a digest at an index, and return the index."""
-
-    async def digest(self, index: int) -> StateDigest:
-        """The digest at `index`; waits until it is computed."""
-
-    async def save(self) -> SavedImage:
-        """Save a state image. Raises OSError, StoreError."""
-
-
 class ClusterAdmin(AdminPortService):
     """The part of AdminService about the cluster."""
 
-    def __init__(self, resources: ServerResources, leadership: Leadership, local: Local) -> None:
+    def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
         super().__init__(resources, leadership)
         self._cluster = leadership.cluster
         self._local = local

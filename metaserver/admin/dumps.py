@@ -29,7 +29,8 @@ from keelfs.protos import admin_pb2, dump_pb2
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leader_state import LeaderState
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

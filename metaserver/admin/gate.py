@@ -12,9 +12,8 @@ import asyncio
 import contextlib
 import errno
 import inspect
-import sys
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +22,7 @@ import grpc
 from keelfs.base.log import get_logger
 from keelfs.core.access.grant import Role
 from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.call_rules import RULES, VISITS, authorize, authorize_visit
 from keelfs.metaserver.admin.refusals import AdminPortService, abort
 from keelfs.metaserver.admin.tenant import Tenant
@@ -31,13 +31,13 @@ from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator
 
     from keelfs.core.access.grant import Grant
     from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.admin.call import Connection
     from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.port.admin_port import Connection
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 
@@ -47,39 +47,7 @@ GRACE_S: Final = 3.0
 CATCH_UP_S: Final = 2.0
 #: Calls under way of one name that is neither an administrator nor a mirror.
 CALLS_PER_NAME_MAX: Final = 16
-#: Directory entries that a call for a dashboard's page may read to find names or sizes.
-GLANCE_ENTRIES: Final = 20_000
 _ADDRESS_MAX: Final = 64
-
-
-@dataclass(slots=True)
-class Call:
-    """An authorized call. Handlers get it in place of gRPC's context, whose `abort` and `write` it has."""
-
-    caller: Caller
-    grants: tuple[Grant, ...]  # under which it runs
-    tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
-    abort: Callable[..., Awaitable[Any]]
-    write: Callable[[Any], Awaitable[None]]
-    ended: Denied | AdminError | None = None  # why a stream must end
-    glances: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no holder of a lease
-
-    @property
-    def identity(self) -> str:
-        return self.caller.identity
-
-    @property
-    def entries_max(self) -> int:
-        """How many directory entries the call may read."""
-        return GLANCE_ENTRIES if self.glances else sys.maxsize
-
-    @property
-    def role(self) -> Role | None:
-        return self.grants[0].role if self.grants else None
-
-    def tops(self, volume: str) -> list[int]:
-        """A tenant's directories in a volume; none for other callers. Raises Denied."""
-        return [] if self.tenant is None else [one.subtree.top for one in self.tenant.scopes(volume)]
 
 
 class Gate(AdminPortService, grpc.aio.ServerInterceptor):

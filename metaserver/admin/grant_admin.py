@@ -23,9 +23,9 @@ from keelfs.protos import admin_pb2
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from keelfs.metaserver.admin.gate import Call
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

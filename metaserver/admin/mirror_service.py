@@ -20,14 +20,14 @@ from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.session import lease_period
-from keelfs.metaserver.session.streams import Ending
+from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.settings import check_store
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
-    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.mirror.follower import Follower
     from keelfs.metaserver.mirror.known_mirrors import Known

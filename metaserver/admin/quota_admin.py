@@ -1,7 +1,7 @@
-"""Administration of accounts and limits: quotas and summaries (docs/concepts/quotas.md).
+"""Summarizes the usage below a directory, with its largest children (docs/concepts/quotas.md).
 
-Answers are collected in steps that let other requests run in between, because a volume has as many accounts as users, and a
-directory any number of entries. So the figures in one answer may be from different moments; each one is exact.
+A directory can have any number of entries, so it is read in pages that let requests run in between. The figures in one answer
+may be from different moments; each one is exact.
 """
 
 from __future__ import annotations
@@ -10,128 +10,23 @@ import asyncio
 import errno
 import heapq
 import sys
-from collections.abc import AsyncGenerator, Iterator
-from itertools import islice
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from keelfs.core import entry as ops
-from keelfs.core import keys, reads
-from keelfs.core.codec import KeptAccount
+from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode.usage import cost_of
-from keelfs.core.model import Limits, Volume
-from keelfs.core.space import budgets, quotas
-from keelfs.core.space.accounts import DEFAULT_ID
+from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2
 
 PAGE: Final = 500
 DEPTH_MAX: Final = 16
 ENTRIES_MAX: Final = 1000
 NODES_MAX: Final = 20_000
-GRACE_S: Final = 7 * 24 * 3600
-_NS: Final = 1_000_000_000
-_OWNERS: Final = {ops.QUOTA_USER: keys.USER, ops.QUOTA_GROUP: keys.GROUP}
 _DIRECTORY_TYPE: Final = 4
 _MISSING: Final = (errno.ENOENT, errno.ESTALE)
-
-
-class Account(NamedTuple):
-    """An account and its owner."""
-
-    kind: int  # entry.QUOTA_*
-    number: int
-    held: KeptAccount
-
-
-def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> Account:
-    """The account of a directory, user or group. Raises AdminError, FsError."""
-    if kind == ops.QUOTA_DIRECTORY:
-        inode = reads.getattr(txn, number)
-        if inode.volume != volume.id or not inode.nlink:
-            raise AdminError(errno.ENOENT, "other-volume", f"inode {number} is not a directory of volume {volume.name!r}")
-        if not inode.is_dir:
-            raise AdminError(errno.ENOTDIR, "not-a-directory", "only directories have quotas, and this is a file")
-        return Account(kind, number, quotas.of_directory(txn, number))
-    if kind not in _OWNERS or number > DEFAULT_ID:
-        raise AdminError(errno.EINVAL, "bad-owner", f"invalid quota owner: kind {kind}, number {number}")
-    return Account(kind, number, quotas.of_owner(txn, volume.id, _OWNERS[kind], number))
-
-
-def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Limits | None:
-    """An account's new limits: those in the request, and the others unchanged. None: no limits of its own."""
-    if request.unset:
-        return None
-    before = held.limits or Limits(grace_s=GRACE_S)
-    return Limits(
-        request.bytes if request.HasField("bytes") else before.bytes,
-        request.inodes if request.HasField("inodes") else before.inodes,
-        request.soft_bytes if request.HasField("soft_bytes") else before.soft_bytes,
-        request.soft_inodes if request.HasField("soft_inodes") else before.soft_inodes,
-        request.grace_s if request.HasField("grace_s") else before.grace_s,
-        request.trash_bytes if request.HasField("trash_bytes") else before.trash_bytes,
-        request.trash_inodes if request.HasField("trash_inodes") else before.trash_inodes,
-    )
-
-
-def described(txn: ReadTxn, volume: Volume, one: Account, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
-    """An account in the form of the admin protocol."""
-    held, limits = one.held, one.held.limits
-    told = admin_pb2.Quota(
-        volume=volume.name,
-        kind=one.kind,
-        number=one.number,
-        path=path,
-        bytes_used=held.bytes,
-        files=held.files,
-        dirs=held.dirs,
-        inherited=held.inherited,
-    )
-    if limits is not None:
-        told.limits.CopyFrom(admin_pb2.Limits(**limits._asdict()))
-        key = keys.owner(volume.id, _OWNERS[one.kind], one.number) if one.kind else keys.tree(one.number)
-        told.trash_bytes_used, told.trash_inodes_used = budgets.of_account(txn, key).kept
-        told.trash_bytes_max, told.trash_inodes_max = limits.budget
-        if held.since_ns:
-            told.since_ns = held.since_ns
-            told.grace_left_s = limits.grace_s - (now_ns - held.since_ns) // _NS
-    return told
-
-
-async def with_paths(
-    txn: ReadTxn, volume: Volume, accounts: list[Account], now_ns: int, entries_max: int = sys.maxsize
-) -> list[admin_pb2.Quota]:
-    """The accounts described, directories with their paths."""
-    paths = await DirectoryPaths(txn, entries_max=entries_max).of(
-        one.number for one in accounts if one.kind == ops.QUOTA_DIRECTORY
-    )
-    return [described(txn, volume, one, now_ns, b"" if one.kind else paths[one.number]) for one in accounts]
-
-
-async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> AsyncGenerator[list[Account], None]:
-    """The accounts with limits, in pages: directories, then users, then groups. With `everybody`, users and groups without
-    limits are included."""
-    after = 0
-    while page := list(islice(quotas.limited_directories(txn, volume.id, after), PAGE)):
-        yield [Account(ops.QUOTA_DIRECTORY, *one) for one in page]
-        after = page[-1][0]
-        await asyncio.sleep(0)
-    for kind, prefix in _OWNERS.items():
-        after = -1
-        while page := list(islice(quotas.owners(txn, volume.id, prefix, after), PAGE)):
-            if found := [Account(kind, *one) for one in page if everybody or _has_own_limits(one[1])]:
-                yield found
-            after = page[-1][0]
-            await asyncio.sleep(0)
-
-
-def _has_own_limits(held: KeptAccount) -> bool:
-    return held.limits is not None and not held.inherited
-
-
-# --- summaries --------------------------------------------------------------------------------------------------------
 
 
 class _Size(NamedTuple):

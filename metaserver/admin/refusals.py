@@ -26,9 +26,10 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
     from keelfs.core.model import Volume
-    from keelfs.metaserver.admin.gate import Call
-    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.admin.call import Call
+    from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.leader.leadership import Leadership
+    from keelfs.metaserver.resources import ServerResources
 
 _CODES: Final = {
     errno.ENOENT: grpc.StatusCode.NOT_FOUND,

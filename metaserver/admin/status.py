@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import importlib.metadata
 import itertools
@@ -11,14 +10,14 @@ import os
 import time
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.paced import paced
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import formats, succession
-from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.space import budgets, quotas
+from keelfs.core.errors import CorruptState
 from keelfs.core.tree import inode_creation
+from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.data.store_watch import lost_text
 from keelfs.metaserver.replica import backup_state
 from keelfs.metaserver.settings import store_lost
@@ -28,11 +27,11 @@ from keelfs.tls import certificate_expiry
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
-    from keelfs.core.model import Usage, Volume
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+    from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.leader.leadership import Leadership
     from keelfs.metaserver.lease.table import LeaseTable
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.tls.verified import Verified
 
@@ -77,26 +76,6 @@ async def doomed_counts(txn: ReadTxn) -> Counter[int]:
         if counts.total() >= _COUNT_MAX:
             break
     return counts
-
-
-class VolumeUsage(NamedTuple):
-    """`used` counts against the capacity, as in df(1). `trash` is the rest: the trash, and trees that are being deleted."""
-
-    used: Usage
-    trash: Usage
-
-
-def usage_of(txn: ReadTxn, volume: Volume) -> VolumeUsage | None:
-    """A volume's usage; None if it is being destroyed or its ledger is damaged."""
-    if volume.destroyed:
-        return None
-    try:
-        used = held = reads.statfs(txn, volume.id).usage
-    except (FsError, CorruptState):
-        return None
-    with contextlib.suppress(CorruptState):  # a damaged trash counts as used
-        used = quotas.in_use(txn, volume.id).usage
-    return VolumeUsage(used, budgets.plus(held, used, -1))
 
 
 def quarantines(txn: ReadTxn) -> list[admin_pb2.Quarantine]:

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from keelfs.core.access.grant import Grant
     from keelfs.core.model import Inode
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.admin.quota_admin import Account
     from keelfs.metaserver.changelog.paths import Trail
+    from keelfs.metaserver.replica.quota_accounts import Account
     from keelfs.protos import admin_pb2
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from keelfs.core.model import Volume
     from keelfs.core.reads import DirEntry
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.admin.gate import Call
+    from keelfs.metaserver.admin.call import Call
     from keelfs.metaserver.replica.writes import Writes
 
 PAGE: Final = 500

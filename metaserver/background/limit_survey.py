@@ -18,8 +18,8 @@ from keelfs.core import reads
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.space import quotas
-from keelfs.metaserver.admin import quota_admin
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica import quota_accounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -58,7 +58,7 @@ def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
     return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 
 
-def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_admin.Account]) -> None:
+def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.Account]) -> None:
     """A soft limit counts only if there is no hard one."""
     for kind, number, held in accounts:
         if (limits := held.limits) is not None:
@@ -103,14 +103,14 @@ class LimitSurvey:
         fullest: dict[int, Fullest] = {}
         changes = self._reservations.changes
         limited = limits_bytes = limits_owners = False
-        async for page in quota_admin.limited(self._txn, volume, everybody=True):
+        async for page in quota_accounts.limited(self._txn, volume, everybody=True):
             limits = [one.held.limits for one in page if one.held.limits is not None]
             _note_fullest(fullest, page)
             limited = limited or bool(limits)
             limits_bytes = limits_bytes or any(one.bytes or one.soft_bytes for one in limits)
             limits_owners = limits_owners or any(one.held.limits is not None and one.kind != QUOTA_DIRECTORY for one in page)
             above = [one for one in page if one.held.since_ns]
-            for told in await quota_admin.with_paths(self._txn, volume, above, self._clock_ns()):
+            for told in await quota_accounts.with_paths(self._txn, volume, above, self._clock_ns()):
                 key = (volume.id, told.kind, told.number)
                 if len(found) < TOLD_MAX:
                     found[key] = told.path
@@ -142,9 +142,9 @@ class LimitSurvey:
         for (volume_id, kind, number), path in self._exceeded.items():
             try:
                 volume = reads.volume(self._txn, volume_id)
-                one = quota_admin.account(self._txn, volume, kind, number)
+                one = quota_accounts.account(self._txn, volume, kind, number)
             except (FsError, AdminError, CorruptState):
                 continue  # gone since, or damaged
             if one.held.since_ns:
-                told.append(quota_admin.described(self._txn, volume, one, self._clock_ns(), path))
+                told.append(quota_accounts.described(self._txn, volume, one, self._clock_ns(), path))
         return told

@@ -26,7 +26,7 @@ from keelfs.protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from keelfs.metaserver.session.permits import Permit
+    from keelfs.metaserver.access.permit import Permit
     from keelfs.metaserver.session.streams import Stream
 
 SWEEP_S: Final = 1.0

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from keelfs.core.model import Extent, Volume
     from keelfs.metaserver.buckets import VolumeObjects
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.session.streams import Stream
 
 #: What a request is charged to its identity's share: about the time to sign a full answer.

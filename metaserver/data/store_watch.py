@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from keelfs.core.entry import Item, Result
     from keelfs.core.model import Volume
     from keelfs.metaserver.buckets import Buckets
-    from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.replica.observers import Handlers
     from keelfs.metaserver.replica.writes import Writes
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.session.sessions import LiveSession, Sessions
     from keelfs.protos import meta_pb2 as pb
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
@@ -20,7 +19,6 @@ from keelfs.core import keys, machine, quarantine, reads, volumes
 from keelfs.core.cluster import formats, mirror, succession
 from keelfs.core.entry import Reap
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.metaserver.activity.totals import Totals
 from keelfs.metaserver.background import recharger, space
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.limit_survey import LimitSurvey
@@ -42,10 +40,10 @@ from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.mirror.promotion import Predecessor, Siblings
-from keelfs.metaserver.replica.distances import Restart
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.read_barrier import Barrier, NoQuorum
 from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import listing_pages
 from keelfs.metaserver.serving.attachments import Attachments
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
@@ -55,15 +53,14 @@ from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.endings import UNHEARD, Ending
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.permits import Permits
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.session.sessions import Sessions
-from keelfs.metaserver.session.stalls import Stalls
-from keelfs.metaserver.session.streams import UNHEARD, Ending, Stream
+from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import is_synchronous
-from keelfs.protos.latency import Durations
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
@@ -73,15 +70,7 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Fence
     from keelfs.core.reads import Doomed
-    from keelfs.metaserver.access.policy import Policy
-    from keelfs.metaserver.config import ServerConfig
-    from keelfs.metaserver.node_time import NodeTime
-    from keelfs.metaserver.replica.replication import NodeReplicator
     from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.store.checkpointer import Checkpointer
-    from keelfs.metaserver.store.layered import LayeredStore
-    from keelfs.metaserver.store.view import View
-    from keelfs.raft.membership import Member
 
 _log = get_logger(__name__)
 
@@ -94,41 +83,6 @@ _DAMAGED_S: Final = 10.0
 _IDLE_ENTRY_S: Final = 600.0
 #: Logged and not answered yet; more operations wait and share the next entry.
 _ENTRIES_IN_PROGRESS: Final = 4
-
-
-@dataclass(frozen=True, slots=True)
-class ServerResources:
-    """Resources that outlive a leadership. `clock` returns monotonic seconds."""
-
-    config: ServerConfig
-    store: LayeredStore
-    view: Callable[[], View]
-    replicator: NodeReplicator
-    pressure: Checkpointer
-    clock: Callable[[], float]
-    on_fatal: Callable[[BaseException], None]
-    policy: Policy
-    time: NodeTime
-    in_cluster: bool = False  # reads then need a barrier, and waits need a time limit
-    is_shared: Callable[[int], bool] = lambda index: True  # whether a majority is known to have the same state at this index
-    on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
-    addresses: Callable[[], Sequence[str]] = lambda: ()  # the client addresses of all nodes
-    members: Callable[[], Sequence[Member]] = lambda: ()  # all nodes; a single one is described as in a cluster
-    cluster_id: Callable[[], str] = lambda: ""
-    last_record: Callable[[], int] = lambda: 0  # the index of the changelog's newest record
-    position: Callable[[], int] = lambda: 0  # the same index, requested for a waiting mirror
-    syncs: Callable[[], Durations] = Durations  # of the log, since the start
-    totals: Totals = field(default_factory=Totals)
-    stalls: Stalls = field(default_factory=Stalls)
-    restart: Restart = field(default_factory=Restart)
-
-    def admins(self) -> str:
-        """The nodes' admin addresses for other clusters, comma-separated."""
-        return ",".join([member.admin for member in self.members() if member.admin])
-
-    def clients(self) -> str:
-        """The nodes' client addresses, to which other clusters refer their users."""
-        return ",".join([member.client for member in self.members() if member.client])
 
 
 class LeaderState:

@@ -1,8 +1,8 @@
 """Tracks whether this node leads, and owns the current leadership.
 
 The replicator calls `switch` on the event loop whenever the role changes. Each change is carried out at once, so that changes
-in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py), and then
-serves.
+in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py),
+and then serves.
 
 Everything that must not outlive a leadership belongs to its LeaderState object. This alone protects against late callbacks. New
 streams get their handler from `current`.
@@ -17,13 +17,14 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import claims, mirror, succession
 from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
-from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.mirror import promotion
 from keelfs.metaserver.mirror.follower import Heard
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
-from keelfs.metaserver.session.streams import STARTING, STOPPING, Ending
+from keelfs.metaserver.session.endings import STARTING, STOPPING, Ending
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.api import ClusterControl
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped

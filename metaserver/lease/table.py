@@ -20,7 +20,7 @@ from keelfs.core import footprint
 from keelfs.core.inode import ancestors
 from keelfs.metaserver.lease.headroom import LeaseRoom, adjust
 from keelfs.metaserver.lease.region import Region
-from keelfs.metaserver.session.streams import Ending
+from keelfs.metaserver.session.endings import Ending
 from keelfs.protos import meta_pb2
 from keelfs.raft.answers import settle
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Result
     from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.resources import ServerResources
 
     _Items = tuple[Item, ...]
 

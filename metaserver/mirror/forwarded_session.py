@@ -24,7 +24,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from keelfs.metaserver.data import object_requests
-from keelfs.metaserver.session.streams import DETACHED, SLOW, Ending
+from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
 from keelfs.protos import meta_pb2
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End

@@ -20,8 +20,8 @@ from keelfs.core.model import Ino, Session
 from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.session import lease_period
+from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
-from keelfs.metaserver.session.streams import Ending
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Item, Result
     from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.access.permit import Permit
     from keelfs.metaserver.mirror.other_cluster import OtherCluster
-    from keelfs.metaserver.session.permits import Permit
     from keelfs.metaserver.session.sessions import Sessions
     from keelfs.protocol.client_stream import ClientStream
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from keelfs.core.entry import Op
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

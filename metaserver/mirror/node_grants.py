@@ -18,8 +18,8 @@ from keelfs.metaserver.access.policy import Denied
 if TYPE_CHECKING:
     from keelfs.core.cluster.claims import Claim
     from keelfs.metaserver.access.policy import Policy
-    from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.replica.writes import Writes
+    from keelfs.metaserver.resources import ServerResources
 
 
 async def add_own(resources: ServerResources, writes: Writes) -> None:

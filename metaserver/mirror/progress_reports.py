@@ -17,7 +17,7 @@ from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

@@ -27,7 +27,7 @@ from keelfs.protos import changelog_pb2
 if TYPE_CHECKING:
     from keelfs.core.cluster.succession import Handover
     from keelfs.core.entry import Result
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

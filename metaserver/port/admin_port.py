@@ -20,10 +20,11 @@ import os
 import secrets
 import socket
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access.caller import Caller, of_connection
+from keelfs.metaserver.admin.call import Connection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
 from keelfs.metaserver.port.foreign_protocols import http1
 from keelfs.metaserver.port.listener import LINGER_S, Listener
@@ -53,13 +54,6 @@ _LOOK_S: Final = 0.5
 _ENDS_MAX: Final = 10  # gRPC servers that may stop within _ENDS_S; with one more, the process ends
 _ENDS_S: Final = 60.0
 _NO_DASHBOARD: Final = b"HTTP/1.1 503 Unavailable\r\nRefresh: 2\r\nConnection: close\r\n\r\nThe dashboard is starting.\n"
-
-
-class Connection(NamedTuple):
-    """A client's connection."""
-
-    caller: Caller
-    close: Callable[[], None]
 
 
 class AdminPort:

@@ -26,7 +26,7 @@ from keelfs.base.log import get_logger
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port import foreign_protocols
 from keelfs.metaserver.port.listener import LINGER_S, Listener, PortLimits
-from keelfs.metaserver.session.streams import GONE, Ending, broken
+from keelfs.metaserver.session.endings import GONE, Ending, broken
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.admin.mirror_service import MirrorService
     from keelfs.metaserver.config import ServerConfig
     from keelfs.metaserver.serving.session_streams import SessionStreams
-    from keelfs.metaserver.session.streams import Ending
+    from keelfs.metaserver.session.endings import Ending
     from keelfs.tls.contexts import Contexts, TlsFiles
     from keelfs.tls.verified import Verified
 

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Role, components
 from keelfs.core.errors import FsError
+from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.serving import open_claims
 from keelfs.metaserver.session import session_limits
-from keelfs.metaserver.session.permits import CHANGED, Permit, denied
+from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.permits import CHANGED, denied
 from keelfs.metaserver.session.sessions import AttachRefused
-from keelfs.metaserver.session.streams import Ending
 from keelfs.metaserver.settings import encodings_in
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2

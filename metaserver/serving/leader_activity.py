@@ -23,7 +23,7 @@ from keelfs.metaserver.activity.tally import LEADER, Tally
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from keelfs.metaserver.leader.leader_state import ServerResources
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metaserver.session.streams import Stream
     from keelfs.protocol.wire import Received

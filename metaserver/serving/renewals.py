@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from keelfs.metaserver.replica.read_barrier import Barrier
-    from keelfs.metaserver.session.streams import Ending, Stream
+    from keelfs.metaserver.session.endings import Ending
+    from keelfs.metaserver.session.streams import Stream
     from keelfs.raft.errors import ReplicationError
 
 GATHER_S: Final = 0.05

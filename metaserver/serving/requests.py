@@ -25,9 +25,10 @@ from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
 from keelfs.metaserver.serving.queries import QUERIES
 from keelfs.metaserver.session.cache_interest import changes_data
+from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
 from keelfs.metaserver.session.lock_counts import too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open
-from keelfs.metaserver.session.streams import UNACKNOWLEDGED, Ending, Stream
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 
 if TYPE_CHECKING:
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
 
     from keelfs.metaserver.access.policy import Policy
     from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.replica.read_barrier import Barrier
     from keelfs.metaserver.replica.writes import Done, Writes
     from keelfs.metaserver.serving.queries import Queries
     from keelfs.metaserver.session.acknowledgements import Acknowledgements
@@ -76,7 +76,7 @@ class Owner(Protocol):
 
 
 class Requests:
-    """For one leadership. `barrier`: None on a single node, whose state is always current."""
+    """For one leadership."""
 
     def __init__(
         self,
@@ -85,7 +85,6 @@ class Requests:
         locks: LockCounts,
         acknowledgements: Acknowledgements,
         policy: Policy,
-        barrier: Barrier | None,
         owner: Owner,
     ) -> None:
         self._txn = queries.txn
@@ -99,7 +98,6 @@ class Requests:
         self._locks = locks
         self._acknowledgements = acknowledgements
         self._policy = policy
-        self._barrier = barrier
         self._owner = owner
 
     def carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False) -> None:
@@ -118,8 +116,7 @@ class Requests:
             self._owner.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
 
     def _carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool) -> None:
-        changes, queries, forwarded = wire.CHANGES, self._queries, stream.forwarded
-        barrier = forwarded if forwarded is not None and forwarded.strong else self._barrier
+        changes, queries, barrier = wire.CHANGES, self._queries, stream.barrier
         waiting: Reads = []
         may_wait = self._admission.concerns(stream)
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
@@ -163,7 +160,7 @@ class Requests:
             stream.in_flight += len(waiting)
             lane.hold(waiting_bytes)
             answer = partial(self._answer_reads, session, stream, waiting)
-            barrier.wait(lambda error: lane.resume(partial(answer, error), waiting_bytes))
+            barrier(lambda error: lane.resume(partial(answer, error), waiting_bytes))
 
     def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
         """Put off a request if a lease is in its way. `reported`: see Admission.defers."""

@@ -26,17 +26,19 @@ from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.limits.owners import owner_of
+from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.serving import open_claims
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.serving.requests import WAITING_BYTES, Requests
 from keelfs.metaserver.session import stalls
-from keelfs.metaserver.session.permits import REVIEW_S, Permit
+from keelfs.metaserver.session.endings import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, broken
+from keelfs.metaserver.session.permits import REVIEW_S
 from keelfs.metaserver.session.sessions import AttachRefused
-from keelfs.metaserver.session.streams import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, Stream, broken
-from keelfs.metaserver.session.turns import Lane
+from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
@@ -50,9 +52,9 @@ if TYPE_CHECKING:
 
     from keelfs.core.model import Volume
     from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.leader.leader_state import ServerResources
     from keelfs.metaserver.replica.observers import Handlers
     from keelfs.metaserver.replica.writes import Writes
+    from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.serving.attachments import Attachments
     from keelfs.metaserver.serving.leader_activity import LeaderActivity
     from keelfs.metaserver.serving.queries import Queries
@@ -111,8 +113,9 @@ class SessionStreams:
         self._admission = queries.lessor.admission
         self._forwarded_sessions = attachments.forwarded_sessions
         self._streams: set[Stream] = set()
+        self._forwarded: dict[Stream, ForwardedSession] = {}  # at a mirror: their sessions at the source
         self._renewals = Renewals(attachments.barrier, self.ending_of)
-        self._requests = Requests(queries, writes, locks, acknowledgements, resources.policy, attachments.barrier, self)
+        self._requests = Requests(queries, writes, locks, acknowledgements, resources.policy, self)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks = BackgroundTasks()
         self._closed: Ending | None = None
@@ -206,7 +209,7 @@ class SessionStreams:
 
     def all_sessions(self) -> list[LiveSession]:
         """At a mirror, this includes the sessions that it forwards."""
-        return [*self._sessions, *(one.forwarded.session for one in self._streams if one.forwarded is not None)]
+        return [*self._sessions, *(one.session for one in self._forwarded.values())]
 
     def _review(self, session: LiveSession) -> None:
         ending = self._permits.review(session)
@@ -242,22 +245,9 @@ class SessionStreams:
             session, volume, permit, forwarded = await self._attachments.attach(frame, caller)
             if (refusal := self._closed) is not None:
                 return refusal
-            stream = Stream(volume=session.volume, session=session.id, wall_ns=self._resources.time.wall_ns)
-            stream.forwarded = forwarded
-            stream.guard = self._permits.guard(permit, session.id)
-            stream.budget, conduct = self._budgets.of(permit.caller), self._budgets.conduct_of(permit.caller, session.id)
-            fail = partial(self._fail, stream)
-            stream.lane = Lane(stream.budget.share, stream, self._in_flight_max, fail, stream.budget.owner, conduct)
-            wants_cache = frame.attach.acknowledges and not frame.attach.relayed
-            stream.is_uncached = wants_cache and conduct.uncached_until_s > self._clock()
-            stream.acknowledges = wants_cache and not stream.is_uncached
-            stream.leases = frame.attach.leases and wants_cache and forwarded is None
-            # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
-            stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
+            stream = self._new_stream(frame.attach, session, permit, forwarded)
             session.is_transient = frame.attach.transient
-            if frame.attach.relayed:
-                stream.position = self._resources.position
-            self._connect(session, stream, volume, permit, resumed=bool(frame.attach.session))
+            self._connect(session, stream, volume, permit, forwarded, resumed=bool(frame.attach.session))
             self._review(session)  # the grant may have changed while the attach waited
         except wire.FrameError as error:
             return broken(str(error))
@@ -283,7 +273,7 @@ class SessionStreams:
             lane, began_s = stream.lane, session.heard_s
             frame = wire.decode_frame(raw)
             self._hear(session, stream, frame)
-            has_work = frame.requests or frame.released or frame.opened or frame.returned or stream.forwarded is not None
+            has_work = frame.requests or frame.released or frame.opened or frame.returned or stream in self._forwarded
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
             elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
@@ -295,7 +285,7 @@ class SessionStreams:
                 lane.received(began_s)
             if frame.detach:
                 stream.detaching = True
-                if stream.forwarded is None:  # otherwise the source ends the session
+                if stream not in self._forwarded:  # otherwise the source ends the session
                     lane.put_off(lambda: self._tasks.start(self._detach(session, stream)))
         except Exception as error:
             self._fail(stream, error)
@@ -339,8 +329,8 @@ class SessionStreams:
         else:
             self._forget(stream)
         self._sessions.disconnect(session, stream)
-        if stream.forwarded is not None and self._forwarded_sessions is not None:
-            self._forwarded_sessions.left(stream.forwarded)
+        if (forwarded := self._forwarded.pop(stream, None)) is not None and self._forwarded_sessions is not None:
+            self._forwarded_sessions.left(forwarded)
 
     def _forget(self, stream: Stream) -> None:
         """Nobody waits any more for what this stream's client may have cached."""
@@ -413,7 +403,42 @@ class SessionStreams:
 
     # --- attach ---
 
-    def _connect(self, session: LiveSession, stream: Stream, volume: Volume, permit: Permit, *, resumed: bool) -> None:
+    def _new_stream(
+        self, attach: meta_pb2.Attach, session: LiveSession, permit: Permit, forwarded: ForwardedSession | None
+    ) -> Stream:
+        """Make the stream, and decide what its client may cache."""
+        barrier = forwarded if forwarded is not None and forwarded.strong else self._attachments.barrier
+        conduct = self._budgets.conduct_of(permit.caller, session.id)
+        stream = Stream(
+            session.volume,
+            session.id,
+            self._budgets.of(permit.caller),
+            conduct,
+            in_flight_max=self._in_flight_max,
+            on_error=self._fail,
+            guard=self._permits.guard(permit, session.id),
+            barrier=None if barrier is None else barrier.wait,
+            wall_ns=self._resources.time.wall_ns if forwarded is None else None,  # otherwise files get the source's time
+            position=self._resources.position if attach.relayed else None,
+        )
+        wants_cache = attach.acknowledges and not attach.relayed
+        stream.is_uncached = wants_cache and conduct.uncached_until_s > self._clock()
+        stream.acknowledges = wants_cache and not stream.is_uncached
+        stream.leases = attach.leases and wants_cache and forwarded is None
+        # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
+        stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
+        return stream
+
+    def _connect(
+        self,
+        session: LiveSession,
+        stream: Stream,
+        volume: Volume,
+        permit: Permit,
+        forwarded: ForwardedSession | None,
+        *,
+        resumed: bool,
+    ) -> None:
         """Connect the stream to the session and queue `attached` in a frame of its own."""
         session.permit = permit
         session.reports.is_new |= not resumed
@@ -426,7 +451,6 @@ class SessionStreams:
         with contextlib.suppress(FsError):  # destroyed meanwhile
             volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
-        forwarded = stream.forwarded
         if forwarded is not None:  # its slice numbers come from the source, and the state here may lack their key
             attached.settings_json = with_encoding_of(forwarded.settings_json, attached.settings_json)
         attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
@@ -450,6 +474,7 @@ class SessionStreams:
         self._sessions.connect(session, stream)
         self._leases.connected(session.id, leases=stream.leases)
         if forwarded is not None:
+            self._forwarded[stream] = forwarded
             forwarded.join(stream)
 
     # --- frames ---
@@ -485,8 +510,7 @@ class SessionStreams:
         if frame.returned:
             stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._leases.returned(session.id, frame.returned)
-        forwarded = stream.forwarded
-        if forwarded is not None:
+        if (forwarded := self._forwarded.get(stream)) is not None:
             requests = forwarded.pass_on(frame, requests)
         if requests:
             self._requests.carry_out(session, stream, requests)

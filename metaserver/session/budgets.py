@@ -8,18 +8,17 @@ mounts at mirrors together have an ordinary budget.
 from __future__ import annotations
 
 import asyncio
-import errno
 import math
 from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
-from keelfs.core.errors import FsError
-from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, leaves_reserve, owner_of, reserves
+from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, owner_of
 from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Conduct
 from keelfs.metaserver.session import open_files
-from keelfs.metaserver.session.streams import CACHES_AGAIN, OVERWATCHED, UNCACHED
+from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHED
+from keelfs.metaserver.session.streams import NUMBERS_CREDIT_S, Budget, Stream
 from keelfs.metaserver.session.turns import ALONE, SHARED, UNLIMITED, Share
 from keelfs.protos.lease_times import LEASE_S
 
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.lock_counts import LockCounts
     from keelfs.metaserver.session.open_files import OpenFiles
     from keelfs.metaserver.session.sessions import Sessions
-    from keelfs.metaserver.session.streams import Stream
 
 _log = get_logger(__name__)
 
@@ -41,51 +39,8 @@ OPEN_MAX: Final = 1 << 20
 LOCKS_MAX: Final = 1 << 18
 #: Journals and resumed sessions cannot be refused. Above this number of open files, sessions are closed.
 OPEN_FENCED: Final = 2 * OPEN_MAX
-#: At this rate, one identity needs eight years to use up the slice numbers.
-NUMBERS_PER_S: Final = 1 << 20
-NUMBERS_CREDIT_S: Final = 64.0
-#: For an identity, for the tokens of one directory, and for one token.
-_NUMBERS_PARTS: Final = (1.0, 1 / 2, 1 / 4)
-CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 SURVEY_S: Final = 1.0
 _SESSIONS_PER_SURVEY: Final = 4096  # with more, surveys are less frequent
-
-
-@dataclass(slots=True, eq=False)
-class Budget:
-    """Of an identity, of its tokens for one directory, or of one token. `above`: those that include it, the widest first."""
-
-    share: Share
-    above: tuple[Budget, ...] = ()
-    owner: Owner = CERTIFICATE
-    is_admin: bool = False
-    streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
-    attaching: int = 0
-    numbers_until_s: float = -math.inf
-    clones: asyncio.Semaphore = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.clones = asyncio.Semaphore(CLONES_MAX[len(self.above)])
-
-    @property
-    def levels(self) -> tuple[Budget, ...]:
-        """The identity's budget first, and this one last."""
-        return (*self.above, self)
-
-    def has_room(self, used: Callable[[Budget], int], most: int) -> bool:
-        """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
-        identity, *parts = self.levels
-        free = most - used(identity)
-        return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(most)))
-
-    def take_numbers(self, count: int) -> FsError | None:
-        """Count leased inode or slice numbers. Above the rate, returns the refusal instead."""
-        now_s = self.share.clock()
-        if not self.is_admin and any(one.numbers_until_s > now_s for one in self.levels):
-            return FsError(errno.EAGAIN, "this identity or token leases too many numbers a second; try again later")
-        for one, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
-            one.numbers_until_s = max(one.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
-        return None
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.core import entry as ops
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.permission import READ
-from keelfs.metaserver.session.streams import OVERWATCHED
+from keelfs.metaserver.session.endings import OVERWATCHED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

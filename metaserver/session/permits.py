@@ -1,4 +1,4 @@
-"""A permit is a grant as it applies to one stream. This module makes their parts, and notices when one is out of date.
+"""Makes the parts of permits (access/permit.py), and notices when one is out of date.
 
 Grants, the time and the tree change while a stream lasts. So the leader reviews a name's sessions when its grants change, and
 1,024 sessions every second (invariant A5):
@@ -12,12 +12,11 @@ Grants, the time and the tree change while a stream lasts. So the leader reviews
 from __future__ import annotations
 
 import errno
-import math
 import re
 import secrets
 from collections import defaultdict
-from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keelfs.core import entry as ops
@@ -26,9 +25,10 @@ from keelfs.core.access import grant as grants
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.session.streams import Ending
+from keelfs.metaserver.session.endings import Ending
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 
@@ -56,22 +56,6 @@ _ADDRESS: Final = re.compile(r"[!-~]{0,64}")
 def denied(refusal: Denied) -> Ending:
     """The ending for a client without a grant."""
     return Ending(End.PERMISSION_DENIED, "denied", str(refusal), errno.EACCES)
-
-
-@dataclass(frozen=True)
-class Permit:
-    """`volume` and `path` are what the caller has mounted. `grant` includes the limits of its token or mirror."""
-
-    caller: Caller
-    volume: str
-    path: bytes
-    grant: Grant
-    subtree: Subtree
-
-    @cached_property
-    def expires_s(self) -> float:
-        """When the credential or the grant expires, since the epoch."""
-        return min(self.caller.expires_s or math.inf, self.grant.expires_s or math.inf)
 
 
 class Permits:
@@ -133,7 +117,7 @@ class Permits:
         """The guard of a stream; None if it needs none."""
         if permit.grant.is_plain:
             return None
-        return Guard(self._txn, permit.grant, permit.subtree, session, self._open_files, self._secret)
+        return Guard(self._txn, permit.grant, permit.subtree, session, self._open_files.may_be_open, self._secret)
 
     @property
     def handlers(self) -> Handlers:

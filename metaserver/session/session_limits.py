@@ -12,8 +12,8 @@ from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of, reserves
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from keelfs.metaserver.access.permit import Permit
     from keelfs.metaserver.access.policy import Policy
-    from keelfs.metaserver.session.permits import Permit
 
 #: One name leaves half of the server's sessions to others, but at most this many.
 RESERVE_MAX: Final = 4096

@@ -30,8 +30,8 @@ from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.limits.owners import leaves_reserve
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
+from keelfs.metaserver.session.endings import DETACHED, EXPIRED, REPLACED, Ending
 from keelfs.metaserver.session.session_limits import Occupant
-from keelfs.metaserver.session.streams import DETACHED, EXPIRED, REPLACED, Ending
 from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
 from keelfs.protos.session_limits import RANDOM_BYTES
 from keelfs.raft.errors import ReplicationError
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
     from keelfs.core.entry import Item, Result
     from keelfs.core.model import Ino, Session
+    from keelfs.metaserver.access.permit import Permit
     from keelfs.metaserver.replica.observers import Handlers
     from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.session.permits import Permit
     from keelfs.metaserver.session.session_limits import SessionLimit
     from keelfs.metaserver.session.streams import Stream
     from keelfs.tls.verified import Verified

@@ -20,17 +20,14 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
-from keelfs.metaserver.mirror.other_cluster import CallFailed, connected
-from keelfs.metaserver.session.streams import Ending
-from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.metaserver.session.endings import Ending
+from keelfs.protos import admin_pb2
 from keelfs.protos.meta_pb2 import End
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.config import ServerConfig
-    from keelfs.raft.membership import Member
 
 _log = get_logger(__name__)
 
@@ -41,8 +38,6 @@ KEPT_MAX: Final = 128
 REFUSED_S: Final = 30.0
 REFUSED_MAX_S: Final = 900.0
 NAME_STALLS: Final = 3
-_TRIES: Final = 5
-_CALL_S: Final = 2.0
 
 
 class Stalls:
@@ -51,7 +46,7 @@ class Stalls:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._known: deque[tuple[float, admin_pb2.Stall]] = deque(maxlen=KEPT_MAX)  # with their times, the oldest first
-        self._untold: asyncio.Queue[admin_pb2.Stall] = asyncio.Queue()
+        self.untold: Final[asyncio.Queue[admin_pb2.Stall]] = asyncio.Queue()  # for admin/stall_notices.py
 
     def note(self, stall: admin_pb2.Stall, *, is_own: bool) -> bool:
         """Remember a stall of this node, or of another. False if it is known already."""
@@ -61,7 +56,7 @@ class Stalls:
         fields = {name: getattr(stall, name) for name in ("identity", "client", "address", "session", "operation", "node")}
         _log.error("a request has stalled the leader; its session is refused", seconds=round(stall.seconds, 1), **fields)
         if is_own:
-            self._untold.put_nowait(stall)
+            self.untold.put_nowait(stall)
         return True
 
     def _recent(self) -> list[tuple[float, admin_pb2.Stall]]:
@@ -95,25 +90,3 @@ class Stalls:
             f"so this client is refused for {math.ceil(left_s)} s more; stop the program that sent it, and report a bug"
         )
         return Ending(End.RESOURCE_EXHAUSTED, "stalled", detail, errno.EIO, request=request) if left_s > 0 else None
-
-    async def run(self, config: ServerConfig, members: Callable[[], Sequence[Member]]) -> None:
-        """Tell the other nodes of this one's stalls."""
-        async with asyncio.TaskGroup() as tasks:
-            while True:
-                stall = await self._untold.get()
-                for member in members():
-                    if member.admin and member.name != config.name:
-                        tasks.create_task(_tell(config, member, stall))
-
-
-async def _tell(config: ServerConfig, member: Member, stall: admin_pb2.Stall) -> None:
-    for tried in range(_TRIES):
-        await asyncio.sleep(tried)
-        try:
-            async with connected(member.admin, config.tls) as channel:
-                await admin_pb2_grpc.AdminStub(channel).NoteStall(stall, timeout=_CALL_S)
-        except CallFailed as error:
-            why = str(error)
-        else:
-            return
-    _log.warning("a node could not be told of a stall", node=member.name, why=why)

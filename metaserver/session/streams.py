@@ -1,237 +1,101 @@
-"""The server's side of one client connection: queued frames, requests in flight, and how the stream ends.
-
-Everything queued while a frame is being sent goes into the next frame. Large frames are split. Answers are written directly
-into the frame under construction (`frame`, then `wake`), which saves a copy.
-"""
+"""The server's side of one client connection, and the budget against which it counts (budgets.py)."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+import errno
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
 
-from keelfs.protos import meta_pb2
-from keelfs.protos.meta_pb2 import End
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, leaves_reserve, reserves
+from keelfs.metaserver.limits.throttle import Conduct
+from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.session.outbox import Outbox
+from keelfs.metaserver.session.turns import Lane, Share
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.metaserver.access.guard import Guard
-    from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
-    from keelfs.metaserver.session.budgets import Budget
-    from keelfs.metaserver.session.turns import Lane
-
-FRAME_BYTES_AIM: Final = 1 << 20
-FRAME_RESPONSES_MAX: Final = 2048
-#: Limits on unsent bytes: above the first, no more requests are read; above the second, the stream of a client that does not
-#: read is ended.
-BACKLOG_PAUSE_BYTES: Final = 4 << 20
-BACKLOG_END_BYTES: Final = 256 << 20
-
-_RESPONSE_BYTES: Final = 300  # a typical answer; code that writes larger ones accounts for them
-_NOTIFICATION_BYTES: Final = 24
-
-
-class Ending(NamedTuple):
-    """How a stream ends. `reason` is one of those in docs/internals/client-protocol.md; `leader` is the leader's address
-    (host:port), if known."""
-
-    code: End.Code.ValueType
-    reason: str
-    detail: str
-    errno: int = 0
-    leader: str = ""
-    request: int = 0  # the id of one that must not be sent again
+#: At this rate, one identity needs eight years to use up the slice numbers.
+NUMBERS_PER_S: Final = 1 << 20
+NUMBERS_CREDIT_S: Final = 64.0
+#: For an identity, for the tokens of one directory, and for one token.
+_NUMBERS_PARTS: Final = (1.0, 1 / 2, 1 / 4)
+CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 
 
-DETACHED: Final = Ending(End.OK, "", "")
-REPLACED: Final = Ending(End.ABORTED, "replaced", "the session has a newer stream")
-EXPIRED: Final = Ending(End.ABORTED, "session-expired", "the session was silent for too long and has expired")
-FENCED: Final = Ending(End.ABORTED, "session-expired", "the leader has closed the session")
-STARTING: Final = Ending(End.UNAVAILABLE, "starting", "the server is still reading its log; try again")
-STOPPING: Final = Ending(End.UNAVAILABLE, "stopping", "the server is stopping; resume the session")
-FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
-GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
-MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
-UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
-OVERWATCHED: Final = Ending(End.UNAVAILABLE, "failed", "the client has cached too many directories; resume the session")
-UNACKNOWLEDGED: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge its results; resume the session")
-OVERFULL: Final = Ending(End.UNAVAILABLE, "failed", "the connections of this identity or token hold too much memory")
-UNCACHED: Final = Ending(End.UNAVAILABLE, "failed", "the client acknowledges too slowly, and may not cache for a while")
-CACHES_AGAIN: Final = Ending(End.UNAVAILABLE, "failed", "the client may cache again; resume the session")
-SLOW: Final = Ending(End.UNAVAILABLE, "failed", "the client does not read its messages")
+@dataclass(slots=True, eq=False)
+class Budget:
+    """Of an identity, of its tokens for one directory, or of one token. `above`: those that include it, the widest first."""
+
+    share: Share
+    above: tuple[Budget, ...] = ()
+    owner: Owner = CERTIFICATE
+    is_admin: bool = False
+    streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
+    attaching: int = 0
+    numbers_until_s: float = -math.inf
+    clones: asyncio.Semaphore = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.clones = asyncio.Semaphore(CLONES_MAX[len(self.above)])
+
+    @property
+    def levels(self) -> tuple[Budget, ...]:
+        """The identity's budget first, and this one last."""
+        return (*self.above, self)
+
+    def has_room(self, used: Callable[[Budget], int], most: int) -> bool:
+        """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
+        identity, *parts = self.levels
+        free = most - used(identity)
+        return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(most)))
+
+    def take_numbers(self, count: int) -> FsError | None:
+        """Count leased inode or slice numbers. Above the rate, returns the refusal instead."""
+        now_s = self.share.clock()
+        if not self.is_admin and any(one.numbers_until_s > now_s for one in self.levels):
+            return FsError(errno.EAGAIN, "this identity or token leases too many numbers a second; try again later")
+        for one, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
+            one.numbers_until_s = max(one.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
+        return None
 
 
-def broken(detail: str) -> Ending:
-    """The ending for a client that violated the protocol."""
-    return Ending(End.INVALID_ARGUMENT, "bad-frame", detail)
+class Stream(Outbox):
+    """The server's end of one stream."""
 
-
-class Stream:
-    """The server's end of one stream. `slot` identifies it in the table of watches."""
-
-    def __init__(self, *, volume: int = 0, session: int = 0, wall_ns: Callable[[], int] = lambda: 0) -> None:
-        self._wall_ns = wall_ns
-        self.volume = volume
-        self.session = session
-        self.slot = 0
+    def __init__(
+        self,
+        volume: int,
+        session: int,
+        budget: Budget,
+        conduct: Conduct,
+        *,
+        in_flight_max: int,
+        on_error: Callable[[Stream, Exception], None],
+        guard: Guard | None = None,
+        barrier: Callable[[Reached], None] | None = None,
+        wall_ns: Callable[[], int] | None = None,
+        position: Callable[[], int] | None = None,
+    ) -> None:
+        """`on_error` gets the exceptions of the stream's work. `guard`: None if the grant allows everything in the volume.
+        `barrier` calls back when the state is current enough for a read; None if it always is. `position`: for a mirror's
+        streams, the index of the changelog's newest record."""
+        super().__init__(wall_ns, position)
+        self.volume: Final = volume
+        self.session: Final = session
+        self.budget: Final = budget
+        self.guard: Final = guard
+        self.barrier: Final = barrier
+        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.owner, conduct)
+        self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
         self.bit = 0  # 1 << slot
-        self.budget: Budget  # set when the stream is connected
-        self.lane: Lane  # the same
-        self.recalls = 0  # that the client has not answered, about
-        self.guard: Guard | None = None  # None: the grant allows everything in the volume
-        self.forwarded: ForwardedSession | None = None  # at a mirror: the forwarded session at the source
-        self.position: Callable[[], int] | None = None  # for a mirror's streams: the index of the changelog's newest record
-        self.in_flight = 0  # changes and reads without a result yet
-        self.ending: Ending | None = None
         self.detaching = False  # the client has sent its last frame
-        self.frame = meta_pb2.ServerFrame()
-        self._ready: list[bytes] = []  # complete frames, serialized
-        self._ready_bytes = 0
-        self._extra_bytes = 0  # bytes in `frame` beyond the typical size of its answers
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
-        self.acknowledges = False  # the client reports when invalidations are in effect
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
-        self.free_until_s = 0.0  # until then, it has used up its free frames (session_streams.py)
-        self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer leaves (activity/)
-        self._notices = 0  # frames with invalidations so far
-        self._invalidates = False  # `frame` has some
-        self._told: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
-        #: Set by the sender, and called when something was added to `frame` or the stream must end.
-        self.wake: Callable[[], None] = lambda: None
-        #: Called when answers were sent or the stream has ended, and when too much is unsent.
-        self.on_relief: Callable[[], None] = lambda: None
-        self.on_backlog: Callable[[], None] = lambda: None
-        self._relief = asyncio.Event()  # never stays set
-        self._is_paused = False
-
-    @property
-    def next_notice(self) -> int:
-        """The number under which the client acknowledges the invalidations in `frame`."""
-        return self._notices + 1
-
-    @property
-    def backlog_bytes(self) -> int:
-        """Roughly how many bytes are unsent."""
-        frame = self.frame
-        return (
-            self._ready_bytes
-            + self._extra_bytes
-            + len(frame.responses) * _RESPONSE_BYTES
-            + len(frame.notifications) * _NOTIFICATION_BYTES
-        )
-
-    def account(self, size: int) -> None:
-        """Count an answer of `size` bytes, larger than usual, that was added to `frame`. Cuts the frame when it is full."""
-        self._extra_bytes += size
-        if self._extra_bytes >= FRAME_BYTES_AIM or len(self.frame.responses) >= FRAME_RESPONSES_MAX:
-            self.cut()
-            if self._ready_bytes >= BACKLOG_PAUSE_BYTES:
-                self.on_backlog()
-
-    def notify_inode(self, ino: int, data: bool) -> None:
-        """Queue InvalInode, once per frame. A notification with `data` covers one without."""
-        if (ino << 1) | 1 in self._told or (not data and ino << 1 in self._told):
-            return
-        self._told.add((ino << 1) | data)
-        note = self.frame.notifications.add().inval_inode
-        note.ino = ino
-        note.data = data
-        self._notified()
-
-    def notify_entry(self, parent: int, name: bytes) -> None:
-        """Queue InvalEntry."""
-        note = self.frame.notifications.add().inval_entry
-        note.parent = parent
-        note.name = name
-        self._notified()
-
-    def notify_directory(self, ino: int) -> None:
-        """Queue InvalDirectory."""
-        self.frame.notifications.add().inval_directory.ino = ino
-        self._notified()
-
-    def notify(self, notification: meta_pb2.Notification) -> None:
-        """Queue a notification other than an invalidation."""
-        self.frame.notifications.append(notification)
-        self.wake()
-
-    def end(self, ending: Ending) -> None:
-        """Send what is queued, then end the stream with `ending`. Only the first call's ending counts."""
-        if self.ending is None:
-            self.ending = ending
-        self.wake()
-        self.relieve()
-
-    def relieve(self) -> None:
-        """Wake `pause` to check its condition again."""
-        if self._is_paused:
-            self._is_paused = False
-            self._relief.set()
-            self._relief.clear()
-        self.on_relief()
-
-    def full(self, in_flight_max: int) -> bool:
-        """Whether too many requests are in flight or too much is unsent."""
-        return self.in_flight >= in_flight_max or self.backlog_bytes >= BACKLOG_PAUSE_BYTES
-
-    async def pause(self, in_flight_max: int) -> None:
-        """Wait while too many requests are in flight or too much is unsent, unless the stream ends."""
-        while self.ending is None and self.full(in_flight_max):
-            self._is_paused = True
-            await self._relief.wait()
-
-    def gather(self) -> list[bytes]:
-        """Take the frames to send now."""
-        self.cut()
-        ready, self._ready = self._ready, []
-        self._ready_bytes = 0
-        return ready
-
-    def _notified(self) -> None:
-        self._invalidates = True
-        if len(self.frame.notifications) & 0xFFF == 0 and self.backlog_bytes > BACKLOG_END_BYTES:
-            self.drop_unsent()
-            self.end(SLOW)
-            return
-        self.wake()
-
-    def cut(self) -> None:
-        """Complete the current frame; later additions go into a new one."""
-        frame = self.frame
-        if not frame.responses and not frame.notifications and not frame.renewed and not frame.HasField("attached"):
-            return
-        if self.forwarded is None:  # otherwise files get the source's time
-            frame.now_ns = self._wall_ns()
-        if self.position is not None:
-            frame.index = self.position()
-        if self.timed:
-            self._tell_timed()
-        if self._invalidates:
-            self._notices += 1
-            self._invalidates = False
-            if self.acknowledges:
-                frame.notice = self._notices
-        raw = frame.SerializeToString()
-        self._ready.append(raw)
-        self._ready_bytes += len(raw)
-        self.frame = meta_pb2.ServerFrame()
-        self._extra_bytes = 0
-        self._told.clear()
-
-    def _tell_timed(self) -> None:
-        timed = self.timed
-        for response in self.frame.responses:
-            if response.id in timed:
-                timed.pop(response.id)()
-                if not timed:
-                    return
-
-    def drop_unsent(self) -> None:
-        self._ready.clear()
-        self._ready_bytes = 0
-        self.frame = meta_pb2.ServerFrame()
-        self._extra_bytes = 0
-        self._told.clear()
+        self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)

@@ -29,7 +29,8 @@ from typing import Final, NamedTuple, TypeVar
 
 from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
 from keelfs.metaserver.limits.throttle import Conduct
-from keelfs.metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, Stream
+from keelfs.metaserver.session.endings import OVERFULL
+from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
 
 _T = TypeVar("_T")
 
@@ -188,7 +189,7 @@ class Lane:
     def __init__(
         self,
         share: Share,
-        stream: Stream,
+        stream: Outbox,
         in_flight_max: int,
         on_error: Callable[[Exception], None],
         owner: Owner = CERTIFICATE,

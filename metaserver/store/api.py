@@ -6,23 +6,16 @@ without the log.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from keelfs.core.chain import DIGEST_BYTES
 from keelfs.core.txn import WriteTxn
+from keelfs.metaserver.store.pairs import Pair
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from keelfs.metaserver.store.view import View
-
-KEY_MAX: Final = 511
-
-#: Keys that start with this byte belong to the store (format, index). The core's prefixes are printable.
-RESERVED_BYTE: Final = 0
-
-
-Pair = tuple[bytes, bytes]
 
 
 class Incoming(Protocol):
@@ -87,15 +80,6 @@ class Store(WriteTxn, Protocol):
 
     def close(self) -> None:
         """Close the files. Changes that are not durable are only in the log."""
-
-
-def check_key(key: bytes) -> None:
-    """Reject keys that the disk cannot store, now rather than at the next checkpoint, so that the traceback shows the
-    caller."""
-    if not 0 < len(key) <= KEY_MAX:
-        raise ValueError(f"a key has 1..{KEY_MAX} bytes, not {len(key)}")
-    if key[0] == RESERVED_BYTE:
-        raise ValueError("keys that start with a zero byte belong to the store")
 
 
 def check_applied(current: int, index: int) -> None:

@@ -16,10 +16,10 @@ from typing import Final
 import lmdb
 
 from keelfs.metaserver.store import data_file, record
-from keelfs.metaserver.store.api import Pair
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_errors import translated
 from keelfs.metaserver.store.pacing import rest
+from keelfs.metaserver.store.pairs import Pair
 from keelfs.metaserver.store.record import Record
 
 _COMMIT_BYTES: Final = 4 << 20

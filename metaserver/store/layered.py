@@ -25,11 +25,12 @@ from typing import Final
 
 from keelfs.core.chain import fold
 from keelfs.core.write_buffer import merge
-from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Incoming, check_applied, check_digest
+from keelfs.metaserver.store.api import Incoming, check_applied, check_digest
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_store import MAP_BYTES, LmdbStore, StoreStat
 from keelfs.metaserver.store.overlay import ABSENT, Overlay
 from keelfs.metaserver.store.pacing import STRETCH_KEYS
+from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE
 from keelfs.metaserver.store.view import View
 
 #: Limits of the cache of reads: keys, and bytes of a value. Inodes fit.

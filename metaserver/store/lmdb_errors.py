@@ -11,8 +11,8 @@ from typing import Final
 
 import lmdb
 
-from keelfs.metaserver.store.api import KEY_MAX
 from keelfs.metaserver.store.errors import StoreCorrupt, StoreDenied, StoreError, StoreFull, StoreMissing, StoreVersion
+from keelfs.metaserver.store.pairs import KEY_MAX
 
 #: More than LMDB writes with one call.
 _PROBE_BYTES: Final = 4 << 20

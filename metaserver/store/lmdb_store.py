@@ -32,13 +32,13 @@ from typing import Final, NamedTuple
 import lmdb
 
 from keelfs.metaserver.store import data_file, record
-from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.dense_writer import DenseWriter
 from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_errors import translate, translated
 from keelfs.metaserver.store.pacing import rest, sorted_runs
 from keelfs.metaserver.store.page_walk import PageFile
+from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.record import Record
 
 MAP_BYTES: Final = 1 << 40

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 
 from keelfs.core.chain import DELETED, NO_DIGEST, fold
-from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Incoming, Pair, check_applied, check_digest, check_key
+from keelfs.metaserver.store.api import Incoming, check_applied, check_digest
 from keelfs.metaserver.store.errors import StoreClosed
+from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.view import View
 
 

@@ -22,8 +22,8 @@ from itertools import chain
 from typing import Final
 
 from keelfs.core.chain import DELETED
-from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, check_key
 from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest
+from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, check_key
 
 #: Bytes that name a group: the prefix byte and an 8-byte id.
 GROUP_BYTES: Final = 9

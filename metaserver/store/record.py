@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from keelfs.core.chain import DIGEST_BYTES, NO_DIGEST
-from keelfs.metaserver.store.api import RESERVED_BYTE
 from keelfs.metaserver.store.errors import StoreCorrupt, StoreVersion
+from keelfs.metaserver.store.pairs import RESERVED_BYTE
 
 FORMAT_VERSION: Final = 1
 KEY: Final = bytes([RESERVED_BYTE]) + b"keelfs"

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Final
 
-from keelfs.metaserver.store.api import KEY_MAX, RESERVED_BYTE, Pair
 from keelfs.metaserver.store.pacing import RUN_KEYS
+from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair
 
 CHUNK_BYTES: Final = 256 << 10
 

@@ -16,9 +16,9 @@ from itertools import chain
 from typing import Final, Protocol
 
 from keelfs.core.write_buffer import merge
-from keelfs.metaserver.store.api import Pair
 from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES
 from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest, sorted_runs
+from keelfs.metaserver.store.pairs import Pair
 
 #: Enough for most directories and files.
 _FIRST_PAGE: Final = 16

@@ -22,7 +22,7 @@ from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.session import acknowledgements, budgets, stalls
-from keelfs.metaserver.session.streams import CACHES_AGAIN, UNCACHED
+from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
 from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected

@@ -14,7 +14,7 @@ import pytest
 
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.session.streams import STARTING
+from keelfs.metaserver.session.endings import STARTING
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, framed
 from keelfs.raft.errors import Refused

@@ -21,7 +21,9 @@ from keelfs.metaserver.port.listener import PortLimits
 from keelfs.metaserver.serving import attachments
 from keelfs.metaserver.serving.requests import RESULTS_MAX
 from keelfs.metaserver.session import budgets, lease_period, lock_counts, open_files, sessions, turns
-from keelfs.metaserver.session.streams import BACKLOG_PAUSE_BYTES, OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED, Stream
+from keelfs.metaserver.session.endings import OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED
+from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
+from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.session.turns import SHARED, Lane, Share
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
@@ -69,7 +71,7 @@ async def attach_many(site: Site, name: str, count: int) -> list[Peer]:
 async def test_identities_get_equal_time_and_a_recalled_mount_goes_first() -> None:
     done: list[tuple[Lane, float]] = []
     many, one = (Share(lambda: sum(cost_s for _, cost_s in done), SHARED) for _ in range(2))
-    lanes = [Lane(share, Stream(), 1, pytest.fail) for share in [many] * 20 + [one]]
+    lanes = [Lane(share, Outbox(), 1, pytest.fail) for share in [many] * 20 + [one]]
     lanes[7].stream.recalls = 1
     for lane in lanes:
         for _ in range(2 if lane.share is many else 100):
@@ -158,7 +160,7 @@ async def test_the_sessions_of_another_grant_do_not_count(site: Site) -> None:
 
 
 async def test_a_recalled_mount_may_log_more_changes_at_once() -> None:
-    lane = Lane(Share(float, SHARED), Stream(), 1, pytest.fail)
+    lane = Lane(Share(float, SHARED), Outbox(), 1, pytest.fail)
     lane.share.writes = SHARED.writes
     assert not lane.may_write
     lane.stream.recalls = 1
@@ -167,7 +169,7 @@ async def test_a_recalled_mount_may_log_more_changes_at_once() -> None:
 
 async def test_memory_that_an_ended_stream_frees_wakes_the_others() -> None:
     share = Share(float, SHARED)
-    ended, other = (Lane(share, Stream(), 1, pytest.fail) for _ in range(2))
+    ended, other = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(2))
     ended.hold(turns.SHARE_BYTES_MAX)
     other.hold(2 * turns.LANE_BYTES_MIN)
     ended.stream.end(SLOW)
@@ -230,7 +232,7 @@ async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: p
 
 
 async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(budgets, "NUMBERS_PER_S", 1)
+    monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", 1)
     first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
     lease = pb.LeaseIds(kind=2, count=wire.LEASE_MAX)
     assert [(await one.change(lease_ids=lease)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]

@@ -18,7 +18,8 @@ from keelfs.metaserver.limits.owners import Owner, excess
 from keelfs.metaserver.port import admin_port
 from keelfs.metaserver.port.request_heads import PREFACE, SETTINGS
 from keelfs.metaserver.session import budgets, open_files, turns
-from keelfs.metaserver.session.streams import OVERFULL, Stream
+from keelfs.metaserver.session.endings import OVERFULL
+from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import ALONE, SHARED, Lane, Share
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
@@ -75,7 +76,7 @@ async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
     share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
     greedy, beside, other = Owner(b"a", "1"), Owner(b"a", "2"), Owner(b"b", "1")
     for owner in [greedy] * 50 + [beside, other]:
-        lane = Lane(share, Stream(), 1, pytest.fail, owner)
+        lane = Lane(share, Outbox(), 1, pytest.fail, owner)
         for _ in range(10):
             lane.put_off(partial(done.append, owner))
     await until(lambda: not share.waiting, "all work")
@@ -85,7 +86,7 @@ async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
 async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
     done: list[Lane] = []
     share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
-    lanes = [Lane(share, Stream(), 1, pytest.fail, Owner(place, "node")) for place in (b"a", b"b")]
+    lanes = [Lane(share, Outbox(), 1, pytest.fail, Owner(place, "node")) for place in (b"a", b"b")]
     lanes[0].stream.recalls = 1
     for lane in lanes * 10:
         lane.put_off(partial(done.append, lane))
@@ -114,7 +115,7 @@ async def test_open_files_numbers_and_clones_of_one_token_leave_room_for_another
 ) -> None:
     monkeypatch.setattr(budgets, "OPEN_MAX", 8)
     monkeypatch.setattr(open_files, "RESTRICTED_MAX", 1)
-    monkeypatch.setattr(budgets, "NUMBERS_PER_S", wire.LEASE_MAX // 32)
+    monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", wire.LEASE_MAX // 32)
     greedy, modest = await claim(site, "a"), await claim(site, "b")
     for at, peer in enumerate([greedy] * 8 + [modest] * 2):
         ino_of(await peer.create(b"%d" % at))

@@ -28,11 +28,12 @@ from keelfs.core.model import Inode
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.config import ServerConfig
-from keelfs.metaserver.leader.leader_state import LeaderState, ServerResources
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.replica.writes import Writes
-from keelfs.metaserver.session.streams import DETACHED
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.endings import DETACHED
 from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb

@@ -20,8 +20,8 @@ from keelfs.client.files.namespace import Namespace
 from keelfs.client.lease import demand
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.core import footprint
+from keelfs.metaserver.session.endings import MOVED
 from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.streams import MOVED
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until

@@ -25,7 +25,7 @@ from keelfs.client.session.meta_api import RECONNECTED
 from keelfs.core import footprint, reads
 from keelfs.core.tree import inode_creation
 from keelfs.metaserver.lease import headroom as room
-from keelfs.metaserver.session.streams import MOVED
+from keelfs.metaserver.session.endings import MOVED
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
 from tests.waiting import until

@@ -10,8 +10,10 @@ import pytest
 from keelfs.core.access.grant import Grant, Mode, Role
 from keelfs.core.errors import FsError
 from keelfs.metaserver.data.cache_groups import GRACE_S, SETTLING_S, CacheGroups
-from keelfs.metaserver.session.streams import GONE, Stream
+from keelfs.metaserver.session.endings import GONE
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
+from tests.metaserver.bare_stream import bare_stream
 from tests.waiting import let_pass_async
 
 
@@ -30,7 +32,7 @@ class Leader:
         self.groups = CacheGroups(lambda: self.now_s)
 
     def join(self, number: int, known: int = 0, top: int = 1, name: str = "g", member: Any = None, **grant: Any) -> Stream:
-        stream = Stream(session=number)
+        stream = bare_stream(session=number)
         permit: Any = SimpleNamespace(grant=Grant(grant.pop("who", "a"), Role.MOUNT, **grant), subtree=SimpleNamespace(top=top))
         self.groups.join(stream, permit, pb.JoinGroup(name=name, member=member or entry(number), known=known))
         return stream

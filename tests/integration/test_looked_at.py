@@ -17,7 +17,7 @@ from typing import Final
 
 import pytest
 
-from keelfs.metaserver.session.streams import UNHEARD
+from keelfs.metaserver.session.endings import UNHEARD
 from tests.cluster import Cluster
 from tests.integration import slow_steps
 from tests.waiting import wait_for

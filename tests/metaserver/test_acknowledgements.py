@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.streams import UNHEARD, Stream
+from keelfs.metaserver.session.endings import UNHEARD
+from keelfs.metaserver.session.streams import Stream
+from tests.metaserver.bare_stream import bare_stream
 
 
 class Scene:
@@ -13,7 +15,7 @@ class Scene:
         self.answered: list[int] = []
 
     def stream(self, *, acknowledges: bool = True) -> Stream:
-        stream = Stream()
+        stream = bare_stream()
         stream.acknowledges = acknowledges
         stream.lease_ends_s = self.now_s + 5
         return stream

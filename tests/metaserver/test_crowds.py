@@ -27,14 +27,16 @@ from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.endings import STARTING
 from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.streams import STARTING, Stream
+from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import SHARED, Lane, Share
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.framing import MAGIC, framed
 from tests.access.granted import secured
+from tests.metaserver.bare_stream import bare_stream
 from tests.waiting import until
 
 FILES, PAGE = 100, 40
@@ -149,20 +151,20 @@ async def test_damaged_or_huge_packed_entries_are_an_error(part: bytes) -> None:
 
 async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
     interest = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles(print))
-    streams = [Stream(volume=1, session=at) for at in range(1, 65)]
+    streams = [bare_stream(volume=1, session=at) for at in range(1, 65)]
     for stream in streams:
         interest.join(stream)
         interest.watch(stream, 7)
     inode = reads.Inode._make([7] + [0] * (len(reads.Inode._fields) - 1))._replace(volume=1)
     for at, stream in enumerate(streams[:10]):
         interest.leave(stream)
-        interest.join(Stream(volume=1, session=100 + at))
+        interest.join(bare_stream(volume=1, session=100 + at))
         assert interest.holders(inode) == {one.session for one in streams[at + 1 :]}
 
 
 async def test_lanes_without_write_room_do_not_hold_up_others_and_keep_their_order() -> None:
     share, done = Share(float, SHARED), []
-    *writers, reader = (Lane(share, Stream(), 1, pytest.fail) for _ in range(4))
+    *writers, reader = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(4))
     share.writes = SHARED.writes
     for lane in writers:
         lane.put_off(partial(lane.interrupt, partial(done.append, lane), writes=True))

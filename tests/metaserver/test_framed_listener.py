@@ -19,11 +19,12 @@ import pytest
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.listener import PortLimits
 from keelfs.metaserver.serving.session_streams import SessionStreams
-from keelfs.metaserver.session.streams import DETACHED, STARTING, Ending, Stream
-from keelfs.metaserver.session.turns import SHARED, Lane, Share
+from keelfs.metaserver.session.endings import DETACHED, STARTING, Ending
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, Deframer, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
+from tests.metaserver.bare_stream import bare_stream
 from tests.waiting import let_pass_async, until
 
 DEADLINE_S = 60.0
@@ -48,8 +49,7 @@ class FakeService:
         if self.refusal is not None:
             return self.refusal
         assert pb.ClientFrame.FromString(raw).HasField("attach")
-        stream = Stream()
-        stream.lane = Lane(Share(float, SHARED), stream, 1, pytest.fail)
+        stream = bare_stream()
         stream.frame.attached.session = len(self.streams) + 1
         stream.cut()
         self.streams.append(stream)

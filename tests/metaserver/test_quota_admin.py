@@ -68,7 +68,7 @@ async def test_refusals_say_what_is_wrong(tmp_path):
 
 
 async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypatch):
-    monkeypatch.setattr("keelfs.metaserver.admin.quota_admin.PAGE", 3)
+    monkeypatch.setattr("keelfs.metaserver.replica.quota_accounts.PAGE", 3)
     monkeypatch.setattr("keelfs.metaserver.replica.directory_paths.PAGE", 2)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()

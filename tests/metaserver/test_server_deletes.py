@@ -15,7 +15,7 @@ from keelfs.core.model import Settings
 from keelfs.core.reads import Doomed
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.delete_leases import CLAIM_S, SCAN_MAX, UNDELETED_FREE, Deletes
-from keelfs.metaserver.session.streams import Stream
+from tests.metaserver.bare_stream import bare_stream
 
 
 class Queue:
@@ -151,7 +151,7 @@ def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
     deletes = Queue(doomed(1), doomed(2)).deletes(delay_s=0)
 
     def session(number, volume=1, connected=True):
-        return SimpleNamespace(id=number, volume=volume, stream=Stream() if connected else None)
+        return SimpleNamespace(id=number, volume=volume, stream=bare_stream() if connected else None)
 
     sessions = [session(1), session(2, connected=False), session(3), session(4, volume=2)]
     told = []

@@ -21,7 +21,7 @@ from keelfs.core.tree import directory as entries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.streams import Stream
+from tests.metaserver.bare_stream import bare_stream
 
 NAMES = (b"a", b"b", b"c")
 READS = st.tuples(
@@ -46,7 +46,7 @@ class Reader:
     def __init__(self, world, number):
         self.world = world
         self.session = number
-        self.stream = Stream(volume=world.bench.volume.id, session=number)
+        self.stream = bare_stream(volume=world.bench.volume.id, session=number)
         self.attrs = {}  # ino -> Inode
         self.entries = {}  # (parent, name) -> ino or None
         self.pages = {}  # ino -> data_version
@@ -305,7 +305,7 @@ async def test_watches_of_a_stream_that_ended_do_not_pass_to_the_next():
 
 
 def test_a_frame_says_a_thing_once():
-    stream = Stream()
+    stream = bare_stream()
     for data in (False, False, True, False, True):
         stream.notify_inode(5, data)
     stream.notify_inode(6, True)

@@ -11,9 +11,9 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.sessions import IDLE_S, UNUSED_TTL_S, AttachRefused, Sessions
-from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import OutcomeUnknown
+from tests.metaserver.bare_stream import bare_stream
 
 
 async def table(bench, **config):
@@ -76,7 +76,7 @@ async def test_expiry_is_logged_and_told():
     closed = []
     sessions.on_closed.append(closed.append)
     live, other = await opened(bench, sessions), await opened(bench, sessions)
-    stream = Stream(volume=live.volume, session=live.id)
+    stream = bare_stream(volume=live.volume, session=live.id)
     sessions.connect(live, stream)
     bench.now_s += 59
     await sessions.sweep()
@@ -118,7 +118,7 @@ async def test_after_a_start_every_session_has_a_full_ttl_to_come_back():
     bench.now_s += 59
     await sessions.sweep()
     live = sessions.resume(one.id, one.secret, one.volume)
-    sessions.connect(live, Stream(volume=live.volume, session=live.id))
+    sessions.connect(live, bare_stream(volume=live.volume, session=live.id))
     assert not back
     bench.now_s += 2
     await sessions.sweep()
@@ -166,7 +166,7 @@ async def test_a_session_whose_client_only_attached_is_soon_over():
     unused = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt")
     silent = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt")
     used = await opened(bench, sessions)
-    sessions.connect(silent, Stream(volume=silent.volume, session=silent.id))
+    sessions.connect(silent, bare_stream(volume=silent.volume, session=silent.id))
     bench.now_s += UNUSED_TTL_S + 1
     await sessions.sweep()
     assert [one.id for one in sessions] == [silent.id, used.id]
@@ -179,7 +179,7 @@ async def test_when_the_table_is_full_abandoned_sessions_make_room():
     sessions = await table(bench, sessions_max=3, is_needed=lambda one: one.id in needed)
     first, second, third = [await opened(bench, sessions) for _ in range(3)]
     needed.add(first.id)
-    sessions.connect(third, Stream(volume=third.volume, session=third.id))
+    sessions.connect(third, bare_stream(volume=third.volume, session=third.id))
     with pytest.raises(AttachRefused):
         await opened(bench, sessions)  # nobody was silent for long enough
     bench.now_s += IDLE_S + 1

@@ -1,0 +1,27 @@
+"""A permit is a grant as it applies to one stream. session/permits.py makes permits, and reviews them."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+
+from keelfs.core.access.grant import Grant
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.subtree import Subtree
+
+
+@dataclass(frozen=True)
+class Permit:
+    """`volume` and `path` are what the caller has mounted. `grant` includes the limits of its token or mirror."""
+
+    caller: Caller
+    volume: str
+    path: bytes
+    grant: Grant
+    subtree: Subtree
+
+    @cached_property
+    def expires_s(self) -> float:
+        """When the credential or the grant expires, since the epoch."""
+        return min(self.caller.expires_s or math.inf, self.grant.expires_s or math.inf)

@@ -1,0 +1,32 @@
+"""How much a volume holds, for status, metrics and the history of its usage."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import NamedTuple
+
+from keelfs.core import reads
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Usage, Volume
+from keelfs.core.space import budgets, quotas
+from keelfs.core.txn import ReadTxn
+
+
+class VolumeUsage(NamedTuple):
+    """`used` counts against the capacity, as in df(1). `trash` is the rest: the trash, and trees that are being deleted."""
+
+    used: Usage
+    trash: Usage
+
+
+def usage_of(txn: ReadTxn, volume: Volume) -> VolumeUsage | None:
+    """A volume's usage; None if it is being destroyed or its ledger is damaged."""
+    if volume.destroyed:
+        return None
+    try:
+        used = held = reads.statfs(txn, volume.id).usage
+    except (FsError, CorruptState):
+        return None
+    with contextlib.suppress(CorruptState):  # a damaged trash counts as used
+        used = quotas.in_use(txn, volume.id).usage
+    return VolumeUsage(used, budgets.plus(held, used, -1))

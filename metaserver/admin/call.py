@@ -1,0 +1,54 @@
+"""What the handler of an admin call knows about its caller."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from keelfs.core.access.grant import Grant, Role
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.tenant import Tenant
+from keelfs.metaserver.errors import AdminError
+
+#: Directory entries that a call for a dashboard's page may read to find names or sizes.
+GLANCE_ENTRIES: Final = 20_000
+
+
+@dataclass(slots=True)
+class Call:
+    """An authorized call. Handlers get it in place of gRPC's context, whose `abort` and `write` it has."""
+
+    caller: Caller
+    grants: tuple[Grant, ...]  # under which it runs
+    tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
+    abort: Callable[..., Awaitable[Any]]
+    write: Callable[[Any], Awaitable[None]]
+    ended: Denied | AdminError | None = None  # why a stream must end
+    glances: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no holder of a lease
+
+    @property
+    def identity(self) -> str:
+        return self.caller.identity
+
+    @property
+    def entries_max(self) -> int:
+        """How many directory entries the call may read."""
+        return GLANCE_ENTRIES if self.glances else sys.maxsize
+
+    @property
+    def role(self) -> Role | None:
+        return self.grants[0].role if self.grants else None
+
+    def tops(self, volume: str) -> list[int]:
+        """A tenant's directories in a volume; none for other callers. Raises Denied."""
+        return [] if self.tenant is None else [one.subtree.top for one in self.tenant.scopes(volume)]
+
+
+class Connection(NamedTuple):
+    """A client's connection."""
+
+    caller: Caller
+    close: Callable[[], None]

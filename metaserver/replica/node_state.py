@@ -1,0 +1,91 @@
+"""Digests and images of this node's whole state, in a cluster or not."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.store.marks import StateDigest
+from keelfs.raft.api import ClusterControl
+from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, write
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.matching import SINGLE_TERM
+from keelfs.raft.membership import Membership
+
+IMAGES_NAME: Final = "images"  # in the data directory, as on a node of a cluster
+
+
+@dataclass(frozen=True, slots=True)
+class SavedImage:
+    """A file with the state as of `index`. The caller must remove it."""
+
+    path: Path
+    index: int
+
+
+class NodeState:
+    """`cluster`: None on a single node."""
+
+    def __init__(
+        self,
+        directory: Path,
+        applier: Applier,
+        cluster: ClusterControl | None,
+        identity: Callable[[], Identity],
+        clock_ns: Callable[[], int] = time.time_ns,
+    ) -> None:
+        self._directory = directory
+        self._applier = applier
+        self._cluster = cluster
+        self._identity = identity
+        self._clock_ns = clock_ns
+        self._disk = RealDisk()
+
+    async def mark(self) -> int:
+        """Have every node compute a digest at an index, and return the index."""
+        if self._cluster is not None:
+            return await self._cluster.propose_marker(b"")
+        index = self._applier.index_applied
+        self._applier.mark(index, b"")
+        return index
+
+    async def digest(self, index: int) -> StateDigest:
+        """The digest at `index`; waits until it is computed."""
+        return await self._applier.state_digest(index)
+
+    async def save(self) -> SavedImage:
+        """Save a state image. Raises OSError, StoreError."""
+        path = await self._cluster.save_image() if self._cluster is not None else await self._save_alone()
+        return SavedImage(path, await asyncio.to_thread(self._index_of, path))
+
+    async def _save_alone(self) -> Path:
+        """Save a state image without members, as a cluster created from this directory would."""
+        directory = self._directory / IMAGES_NAME
+        self._disk.make_directory(str(directory))
+        sweep(self._disk, str(directory), frozenset())  # leftovers of a process that died; only one image is saved at a time
+        capture = await self._applier.capture()
+        try:
+            header = ImageHeader(
+                self._identity().cluster_id,
+                capture.index,
+                SINGLE_TERM if capture.index else 0,
+                Membership(),
+                capture.digest,
+                "single node",
+                self._clock_ns(),
+            )
+            path = directory / file_name(header.index, header.term)
+            await asyncio.to_thread(write, self._disk, str(path), header, capture.chunks())
+        finally:
+            capture.close()
+        return path
+
+    def _index_of(self, path: Path) -> int:
+        with ImageReader(self._disk, str(path)) as reader:
+            return reader.header.index

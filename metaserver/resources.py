@@ -1,0 +1,54 @@
+"""What a server has from its start to its end, and lends to each leadership and to the admin services."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from keelfs.metaserver.access.policy import Policy
+from keelfs.metaserver.activity.totals import Totals
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.node_time import NodeTime
+from keelfs.metaserver.replica.distances import Restart
+from keelfs.metaserver.replica.replication import NodeReplicator
+from keelfs.metaserver.session.stalls import Stalls
+from keelfs.metaserver.store.checkpointer import Checkpointer
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.view import View
+from keelfs.protos.latency import Durations
+from keelfs.raft.membership import Member
+
+
+@dataclass(frozen=True, slots=True)
+class ServerResources:
+    """Resources that outlive a leadership. `clock` returns monotonic seconds."""
+
+    config: ServerConfig
+    store: LayeredStore
+    view: Callable[[], View]
+    replicator: NodeReplicator
+    pressure: Checkpointer
+    clock: Callable[[], float]
+    on_fatal: Callable[[BaseException], None]
+    policy: Policy
+    time: NodeTime
+    in_cluster: bool = False  # reads then need a barrier, and waits need a time limit
+    is_shared: Callable[[int], bool] = lambda index: True  # whether a majority is known to have the same state at this index
+    on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
+    addresses: Callable[[], Sequence[str]] = lambda: ()  # the client addresses of all nodes
+    members: Callable[[], Sequence[Member]] = lambda: ()  # all nodes; a single one is described as in a cluster
+    cluster_id: Callable[[], str] = lambda: ""
+    last_record: Callable[[], int] = lambda: 0  # the index of the changelog's newest record
+    position: Callable[[], int] = lambda: 0  # the same index, requested for a waiting mirror
+    syncs: Callable[[], Durations] = Durations  # of the log, since the start
+    totals: Totals = field(default_factory=Totals)
+    stalls: Stalls = field(default_factory=Stalls)
+    restart: Restart = field(default_factory=Restart)
+
+    def admins(self) -> str:
+        """The nodes' admin addresses for other clusters, comma-separated."""
+        return ",".join([member.admin for member in self.members() if member.admin])
+
+    def clients(self) -> str:
+        """The nodes' client addresses, to which other clusters refer their users."""
+        return ",".join([member.client for member in self.members() if member.client])

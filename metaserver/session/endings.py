@@ -1,0 +1,42 @@
+"""The reasons for which the server ends a client's stream."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from keelfs.protos.meta_pb2 import End
+
+
+class Ending(NamedTuple):
+    """How a stream ends. `reason` is one of those in docs/internals/client-protocol.md; `leader` is the leader's address
+    (host:port), if known."""
+
+    code: End.Code.ValueType
+    reason: str
+    detail: str
+    errno: int = 0
+    leader: str = ""
+    request: int = 0  # the id of one that must not be sent again
+
+
+DETACHED: Final = Ending(End.OK, "", "")
+REPLACED: Final = Ending(End.ABORTED, "replaced", "the session has a newer stream")
+EXPIRED: Final = Ending(End.ABORTED, "session-expired", "the session was silent for too long and has expired")
+FENCED: Final = Ending(End.ABORTED, "session-expired", "the leader has closed the session")
+STARTING: Final = Ending(End.UNAVAILABLE, "starting", "the server is still reading its log; try again")
+STOPPING: Final = Ending(End.UNAVAILABLE, "stopping", "the server is stopping; resume the session")
+FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
+GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
+MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
+UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
+OVERWATCHED: Final = Ending(End.UNAVAILABLE, "failed", "the client has cached too many directories; resume the session")
+UNACKNOWLEDGED: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge its results; resume the session")
+OVERFULL: Final = Ending(End.UNAVAILABLE, "failed", "the connections of this identity or token hold too much memory")
+UNCACHED: Final = Ending(End.UNAVAILABLE, "failed", "the client acknowledges too slowly, and may not cache for a while")
+CACHES_AGAIN: Final = Ending(End.UNAVAILABLE, "failed", "the client may cache again; resume the session")
+SLOW: Final = Ending(End.UNAVAILABLE, "failed", "the client does not read its messages")
+
+
+def broken(detail: str) -> Ending:
+    """The ending for a client that violated the protocol."""
+    return Ending(End.INVALID_ARGUMENT, "bad-frame", detail)

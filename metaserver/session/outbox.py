@@ -1,0 +1,186 @@
+"""What the server has to send on one client connection: queued frames, answers that are due, and how the stream ends.
+
+Everything queued while a frame is being sent goes into the next frame. Large frames are split. Answers are written directly
+into the frame under construction (`frame`, then `wake`), which saves a copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from keelfs.metaserver.session.endings import (
+    SLOW,
+    Ending,
+)
+from keelfs.protos import meta_pb2
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+FRAME_BYTES_AIM: Final = 1 << 20
+FRAME_RESPONSES_MAX: Final = 2048
+#: Limits on unsent bytes: above the first, no more requests are read; above the second, the stream of a client that does not
+#: read is ended.
+BACKLOG_PAUSE_BYTES: Final = 4 << 20
+BACKLOG_END_BYTES: Final = 256 << 20
+
+_RESPONSE_BYTES: Final = 300  # a typical answer; code that writes larger ones accounts for them
+_NOTIFICATION_BYTES: Final = 24
+
+
+class Outbox:
+    """The sending half of a stream (streams.py). Each frame carries `wall_ns()` and `position()`, if they are given."""
+
+    def __init__(self, wall_ns: Callable[[], int] | None = None, position: Callable[[], int] | None = None) -> None:
+        self._wall_ns = wall_ns
+        self.position: Final = position
+        self.recalls = 0  # that the client has not answered, about
+        self.in_flight = 0  # changes and reads without a result yet
+        self.ending: Ending | None = None
+        self.frame = meta_pb2.ServerFrame()
+        self._ready: list[bytes] = []  # complete frames, serialized
+        self._ready_bytes = 0
+        self._extra_bytes = 0  # bytes in `frame` beyond the typical size of its answers
+        self.acknowledges = False  # the client reports when invalidations are in effect
+        self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer leaves (activity/)
+        self._notices = 0  # frames with invalidations so far
+        self._invalidates = False  # `frame` has some
+        self._told: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
+        #: Set by the sender, and called when something was added to `frame` or the stream must end.
+        self.wake: Callable[[], None] = lambda: None
+        #: Called when answers were sent or the stream has ended, and when too much is unsent.
+        self.on_relief: Callable[[], None] = lambda: None
+        self.on_backlog: Callable[[], None] = lambda: None
+        self._relief = asyncio.Event()  # never stays set
+        self._is_paused = False
+
+    @property
+    def next_notice(self) -> int:
+        """The number under which the client acknowledges the invalidations in `frame`."""
+        return self._notices + 1
+
+    @property
+    def backlog_bytes(self) -> int:
+        """Roughly how many bytes are unsent."""
+        frame = self.frame
+        return (
+            self._ready_bytes
+            + self._extra_bytes
+            + len(frame.responses) * _RESPONSE_BYTES
+            + len(frame.notifications) * _NOTIFICATION_BYTES
+        )
+
+    def account(self, size: int) -> None:
+        """Count an answer of `size` bytes, larger than usual, that was added to `frame`. Cuts the frame when it is full."""
+        self._extra_bytes += size
+        if self._extra_bytes >= FRAME_BYTES_AIM or len(self.frame.responses) >= FRAME_RESPONSES_MAX:
+            self.cut()
+            if self._ready_bytes >= BACKLOG_PAUSE_BYTES:
+                self.on_backlog()
+
+    def notify_inode(self, ino: int, data: bool) -> None:
+        """Queue InvalInode, once per frame. A notification with `data` covers one without."""
+        if (ino << 1) | 1 in self._told or (not data and ino << 1 in self._told):
+            return
+        self._told.add((ino << 1) | data)
+        note = self.frame.notifications.add().inval_inode
+        note.ino = ino
+        note.data = data
+        self._notified()
+
+    def notify_entry(self, parent: int, name: bytes) -> None:
+        """Queue InvalEntry."""
+        note = self.frame.notifications.add().inval_entry
+        note.parent = parent
+        note.name = name
+        self._notified()
+
+    def notify_directory(self, ino: int) -> None:
+        """Queue InvalDirectory."""
+        self.frame.notifications.add().inval_directory.ino = ino
+        self._notified()
+
+    def notify(self, notification: meta_pb2.Notification) -> None:
+        """Queue a notification other than an invalidation."""
+        self.frame.notifications.append(notification)
+        self.wake()
+
+    def end(self, ending: Ending) -> None:
+        """Send what is queued, then end the stream with `ending`. Only the first call's ending counts."""
+        if self.ending is None:
+            self.ending = ending
+        self.wake()
+        self.relieve()
+
+    def relieve(self) -> None:
+        """Wake `pause` to check its condition again."""
+        if self._is_paused:
+            self._is_paused = False
+            self._relief.set()
+            self._relief.clear()
+        self.on_relief()
+
+    def full(self, in_flight_max: int) -> bool:
+        """Whether too many requests are in flight or too much is unsent."""
+        return self.in_flight >= in_flight_max or self.backlog_bytes >= BACKLOG_PAUSE_BYTES
+
+    async def pause(self, in_flight_max: int) -> None:
+        """Wait while too many requests are in flight or too much is unsent, unless the stream ends."""
+        while self.ending is None and self.full(in_flight_max):
+            self._is_paused = True
+            await self._relief.wait()
+
+    def gather(self) -> list[bytes]:
+        """Take the frames to send now."""
+        self.cut()
+        ready, self._ready = self._ready, []
+        self._ready_bytes = 0
+        return ready
+
+    def _notified(self) -> None:
+        self._invalidates = True
+        if len(self.frame.notifications) & 0xFFF == 0 and self.backlog_bytes > BACKLOG_END_BYTES:
+            self.drop_unsent()
+            self.end(SLOW)
+            return
+        self.wake()
+
+    def cut(self) -> None:
+        """Complete the current frame; later additions go into a new one."""
+        frame = self.frame
+        if not frame.responses and not frame.notifications and not frame.renewed and not frame.HasField("attached"):
+            return
+        if self._wall_ns is not None:
+            frame.now_ns = self._wall_ns()
+        if self.position is not None:
+            frame.index = self.position()
+        if self.timed:
+            self._tell_timed()
+        if self._invalidates:
+            self._notices += 1
+            self._invalidates = False
+            if self.acknowledges:
+                frame.notice = self._notices
+        raw = frame.SerializeToString()
+        self._ready.append(raw)
+        self._ready_bytes += len(raw)
+        self.frame = meta_pb2.ServerFrame()
+        self._extra_bytes = 0
+        self._told.clear()
+
+    def _tell_timed(self) -> None:
+        timed = self.timed
+        for response in self.frame.responses:
+            if response.id in timed:
+                timed.pop(response.id)()
+                if not timed:
+                    return
+
+    def drop_unsent(self) -> None:
+        self._ready.clear()
+        self._ready_bytes = 0
+        self.frame = meta_pb2.ServerFrame()
+        self._extra_bytes = 0
+        self._told.clear()
