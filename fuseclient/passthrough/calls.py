@@ -16,9 +16,9 @@ import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.cache.recent import Recent
 from keelfs.client.files.open_files import flags_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from keelfs.protos.lease_times import TRUSTED_S

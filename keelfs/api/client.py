@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.api.errors import OsErrors
 from keelfs.api.runner import runner
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.assembly import CONSISTENCY, follow_settings, keep_session, open_shelter, start_background, start_data_path
-from keelfs.client.cache.recent import Recent
 from keelfs.client.files.access_times import NOATIME, RELATIME
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.leasing_client import LeasingClient

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from keelfs import __version__
 from keelfs.base import extras
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
@@ -93,7 +94,7 @@ class Api:
         self.namespace = namespace
         self._http = http
         self._clock = clock
-        self._told_s: dict[tuple[str, ...], float] = {}
+        self._told_s: BoundedMap[tuple[str, ...], float] = BoundedMap(_EVENTS_REMEMBERED)
 
     @classmethod
     def connect(cls, part: str, kubeconfig: Path | None = None) -> Self:
@@ -200,10 +201,7 @@ class Api:
             "count": 1,
             **dict.fromkeys(("firstTimestamp", "lastTimestamp"), timestamp(now_s)),
         }
-        self._told_s.pop(key, None)
-        self._told_s[key] = now_s
-        if len(self._told_s) > _EVENTS_REMEMBERED:
-            del self._told_s[next(iter(self._told_s))]
+        self._told_s.put(key, now_s)
         try:
             await self.create(EVENT, event)
         except ApiError as error:

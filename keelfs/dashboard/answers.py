@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -92,7 +93,7 @@ class Answers:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._kept: dict[Hashable, _Kept] = {}
+        self._kept: BoundedMap[Hashable, _Kept] = BoundedMap(_KEPT_MAX)
         self._paces = {scans: Pace(clock) for scans in (False, True)}
         self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
         self._pending: Counter[str] = Counter()
@@ -120,9 +121,7 @@ class Answers:
         return kept.answer._replace(stale=str(error))
 
     def _entry(self, key: Hashable) -> _Kept:
-        self._kept[key] = kept = self._kept.pop(key, None) or _Kept()
-        if len(self._kept) > _KEPT_MAX:
-            del self._kept[next(iter(self._kept))]
+        self._kept.put(key, kept := self._kept.get(key) or _Kept())
         return kept
 
     async def _refresh(self, kept: _Kept, line: Line, question: Question[Any], arguments: tuple[Hashable, ...]) -> None:

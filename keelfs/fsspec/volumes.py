@@ -17,7 +17,7 @@ from keelfs.api.async_volume import AsyncVolume
 from keelfs.api.client import Client
 from keelfs.api.options import Options
 from keelfs.api.runner import on_loop
-from keelfs.client.cache.recent import Recent
+from keelfs.base.bounded import Recent
 from keelfs.client.volume_url import SCHEME
 
 _ASKED_MAX: Final = 1024

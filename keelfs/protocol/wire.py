@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FormatError
 from keelfs.core import entry as ops
 from keelfs.core.cluster import formats
@@ -60,7 +61,7 @@ PROTOCOL: Final = 1
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
 _KEPT_CREDS_MAX: Final = 4096
-_kept_creds: dict[tuple[int, int], ops.Cred] = {}
+_kept_creds: BoundedMap[tuple[int, int], ops.Cred] = BoundedMap(_KEPT_CREDS_MAX)
 
 
 class FrameError(FormatError):
@@ -199,9 +200,7 @@ def decode_cred(cred: meta_pb2.Cred) -> ops.Cred:
     key = (cred.uid, cred.gid)
     kept = _kept_creds.get(key)
     if kept is None:
-        if len(_kept_creds) >= _KEPT_CREDS_MAX:
-            _kept_creds.clear()
-        kept = _kept_creds[key] = ops.Cred(*key)
+        _kept_creds.put(key, kept := ops.Cred(*key))
     return kept
 
 

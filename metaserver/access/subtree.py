@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.core import keys
 from keelfs.core.access.grant import Grant
 from keelfs.core.entry import Cred
@@ -42,7 +43,8 @@ class Subtree:
         self._generation = generation
         self._remembered_at = generation()
         self._remembered: dict[int, bool] = {}  # the answers of `may_enter`
-        self._recent: dict[int, None] = {}  # directories for which it was true, oldest first; they outlast a generation
+        # Directories for which it was true, oldest first; they outlast a generation.
+        self._recent: BoundedMap[int, None] = BoundedMap(_RECENT_MAX)
         #: Counts the directories and names that were tried, so that a request with many inodes can limit its work.
         self.work = 0
 
@@ -71,15 +73,13 @@ class Subtree:
 
     def may_enter(self, ino: int) -> bool:
         """Whether this is a directory inside, in which the grant's users can look up names."""
-        remembered, recent = self._remembered, self._recent
+        remembered = self._remembered
         if (generation := self._generation()) != self._remembered_at or len(remembered) >= _REMEMBERED_MAX:
             self._remembered_at = generation
             remembered.clear()
         if not (remembered[ino] if ino in remembered else self._leads_to_top(ino)):
             return False
-        recent[ino] = recent.pop(ino, None)
-        if len(recent) > _RECENT_MAX:
-            del recent[next(iter(recent))]
+        self._recent.put(ino, None)
         return True
 
     def _leads_to_top(self, ino: int) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.core import entry as ops
 from keelfs.protos import changelog_pb2
 
@@ -47,7 +48,7 @@ class Formers:
         self._moves: dict[int, list[Move]] = {}
         self._order: deque[int] = deque()
         self._open: dict[int, Who] = {}
-        self._closed: dict[int, Who] = {}
+        self._closed: BoundedMap[int, Who] = BoundedMap(FACTS_MAX)
 
     def begin(self, sessions: Iterable[Session]) -> None:
         """Load the sessions that are open in the state."""
@@ -107,9 +108,7 @@ class Formers:
 
     def _add(self, one: changelog_pb2.Former) -> None:
         if one.session:
-            self._closed[one.session] = Who(one.volume_id, one.client, one.identity)
-            if len(self._closed) > FACTS_MAX:
-                del self._closed[next(iter(self._closed))]
+            self._closed.put(one.session, Who(one.volume_id, one.client, one.identity))
             return
         self._moves.setdefault(one.directory, []).append(Move(one.index, one.parent, one.name))
         self._order.append(one.directory)

@@ -14,6 +14,7 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
@@ -53,13 +54,13 @@ class Paths:
         self._entries_left = entries_max
         self._txn = txn
         self._formers = formers
-        self._names: dict[int, _Name] = {}
+        self._names: BoundedMap[int, _Name] = BoundedMap(KEPT_MAX)
         self._work = 0  # levels and entries since the last pause
 
     def learn(self, ino: int, parent: int, name: bytes, index: int) -> None:
         """Cache the inode's name as of the record `index`. For a directory that has moved since, `Formers` has the name."""
         if self._formers.moved(ino) <= index:
-            self._keep(ino, _Name(parent, name, self._formers.moved(ino)))
+            self._names.put(ino, _Name(parent, name, self._formers.moved(ino)))
 
     def forget(self, ino: int) -> None:
         """Drop the cached name of an inode that has lost a name."""
@@ -128,7 +129,7 @@ class Paths:
                 self._entries_left -= len(page.entries)
                 self._work += len(page.entries)
                 for one in page.entries:
-                    self._keep(one.dentry.ino, _Name(parent, one.name, self._formers.moved(one.dentry.ino)))
+                    self._names.put(one.dentry.ino, _Name(parent, one.name, self._formers.moved(one.dentry.ino)))
                     if one.dentry.ino == ino:
                         return one.name
                 if page.eof:
@@ -138,10 +139,3 @@ class Paths:
         except FsError:
             pass  # the directory has gone meanwhile
         return b""
-
-    def _keep(self, ino: int, name: _Name) -> None:
-        names = self._names
-        names.pop(ino, None)
-        names[ino] = name
-        if len(names) > KEPT_MAX:
-            del names[next(iter(names))]

@@ -177,7 +177,7 @@ class Share:
 
 
 class _Job(NamedTuple):
-    work: Callable[[], None]
+    work: Callable[[], object]
     size: int = 0
     writes: bool = False  # it begins with a change
 
@@ -369,7 +369,7 @@ class Lane:
             self.share.recalled.add(self.owner, self)
         self.share.wake()
 
-    def _run(self, queue: deque[_Job], work: Callable[[], None], size: int) -> None:
+    def _run(self, queue: deque[_Job], work: Callable[[], object], size: int) -> None:
         if size:
             if self.held_bytes > LANE_BYTES_MIN:
                 self.share.wake()  # for `room`

@@ -8,9 +8,11 @@ there is no verdict.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Final
+
+from keelfs.base.bounded import BoundedMap
 
 KEPT: Final = 4096
 DIFFERING_KEPT: Final = 256  # digests kept per differing node: the verdict needs reports of other nodes at the same index
@@ -29,23 +31,22 @@ class _Reported:
     ahead: deque[tuple[int, bytes]] = field(default_factory=lambda: deque(maxlen=KEPT))  # reports beyond this node's own index
     agreed: int = 0  # the last index at which its digest equalled this node's
     first: int = 0  # the first index at which its digest differed, 0 = none
-    differing: OrderedDict[int, tuple[bytes, bytes]] = field(default_factory=OrderedDict)  # index: its digest, this node's
+    #: index: its digest, this node's
+    differing: BoundedMap[int, tuple[bytes, bytes]] = field(default_factory=lambda: BoundedMap(DIFFERING_KEPT))
 
 
 class Agreement:
     """This node's digests by index, and the reports of the others. Bounded: the oldest are dropped."""
 
     def __init__(self) -> None:
-        self._own: OrderedDict[int, bytes] = OrderedDict()
+        self._own: BoundedMap[int, bytes] = BoundedMap(KEPT)
         self._reported: dict[str, _Reported] = {}
         self.newest = (0, b"")  # this node's last index and digest, if there is one
 
     def record(self, index: int, digest: bytes) -> None:
         """Record that this node's state has `digest` at `index`."""
-        self._own[index] = digest
+        self._own.put(index, digest)
         self.newest = (index, digest)
-        if len(self._own) > KEPT:
-            self._own.popitem(last=False)
 
     def restart(self, index: int, digest: bytes) -> None:
         """This node's state was replaced: nothing before `index` is known."""
@@ -73,9 +74,7 @@ class Agreement:
                 reported.agreed = max(at, reported.agreed)
             elif own is not None:
                 reported.first = reported.first or at
-                reported.differing[at] = (other, own)
-                if len(reported.differing) > DIFFERING_KEPT:
-                    reported.differing.popitem(last=False)
+                reported.differing.put(at, (other, own))
         return reported.first
 
     def shared(self, voters: frozenset[str]) -> int:

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import google_crc32c
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.log import get_logger
 from keelfs.base.names import NAME
 from keelfs.raft.errors import LogCorrupt
@@ -58,7 +59,8 @@ class PeerBook:
         self.start = start  # the number of this start
         self.nonce = nonce
         self._reserve = Reserve(disk, directory)  # a node must be able to start on a full disk
-        self._peers = peers  # by name, least recently connected first
+        self._peers: BoundedMap[str, Memory] = BoundedMap(PEERS_MAX)  # by name, least recently connected first
+        self._peers.update(peers)
         self._dirty = False
 
     @classmethod
@@ -91,12 +93,10 @@ class PeerBook:
 
     def met(self, name: str, met: Memory) -> None:
         """Remember this start of an accepted disk. On return it is saved, or the failure is logged."""
-        known = self._peers.pop(name, None)
+        known = self._peers.get(name)
         if known is None or known.incarnation != met.incarnation:
             known = replace(met, start=0, term=0, index=0)
-        self._peers[name] = replace(known, start=met.start, nonce=met.nonce)
-        while len(self._peers) > PEERS_MAX:
-            del self._peers[next(iter(self._peers))]
+        self._peers.put(name, replace(known, start=met.start, nonce=met.nonce))
         if known.start != met.start:
             self._dirty = True
             self.save()

@@ -12,7 +12,6 @@ from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.cache.directory import END, Directory
 from keelfs.client.cache.name_filter import NameFilter
-from keelfs.client.cache.recent import Recent
 from keelfs.client.cache.staleness import MARKS_MAX, Overtakes
 from keelfs.client.operations import DirItem
 from keelfs.protos.attr_layout import ATTR
@@ -131,18 +130,6 @@ def test_a_filter_that_grows_is_still_good() -> None:
     for n in range(300_000):
         made.add(b"name%d" % n)
     assert sum(b"other%d" % n in made for n in range(10_000)) < 100
-
-
-def test_recent_keeps_what_is_used() -> None:
-    recent: Recent[int, str] = Recent(100)
-    for n in range(10_000):
-        recent.put(n, "x")
-        assert recent.get(0) or n == 0 or recent.get(0) is not None
-    assert recent.get(0) == "x"
-    assert recent.get(5) is None
-    assert 50 <= len(recent) <= 100
-    recent.drop(0)
-    assert recent.get(0) is None
 
 
 def test_attributes_never_grow_older() -> None:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections import OrderedDict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 from keelfs.objects.volume_settings import DataAccess
@@ -57,7 +57,7 @@ class UrlSource:
         self._client = client
         self._clock = clock
         self._objects = client.settings.objects(client.url.volume)
-        self._known: OrderedDict[str, Urls] = OrderedDict()
+        self._known: BoundedMap[str, Urls] = BoundedMap(_KNOWN_MAX)
         self._asking: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by slice
         self._requests = asyncio.Semaphore(REQUESTS_MAX // 2)
 
@@ -136,7 +136,4 @@ class UrlSource:
         return response
 
     def _keep(self, urls: pb.BlockUrls, stored_bytes: int = 0) -> None:
-        self._known[urls.key] = Urls(tuple(urls.get), tuple(urls.put), self._clock() + _USED_S, stored_bytes=stored_bytes)
-        self._known.move_to_end(urls.key)
-        if len(self._known) > _KNOWN_MAX:
-            self._known.popitem(last=False)
+        self._known.put(urls.key, Urls(tuple(urls.get), tuple(urls.put), self._clock() + _USED_S, stored_bytes=stored_bytes))

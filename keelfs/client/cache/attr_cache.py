@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from keelfs.base.bounded import Recent
 from keelfs.client.attr import Attr, type_of, with_later_atime
-from keelfs.client.cache.recent import Recent
 from keelfs.client.cache.staleness import Overtakes
 
 LIMIT: Final = 160_000

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from keelfs.client.cache.recent import Recent
+from keelfs.base.bounded import Recent
 
 _BITS: Final = {
     b"security.capability": 1,

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -57,7 +58,7 @@ class BackgroundCompaction:
         self._clock = clock
         self._busy = busy
         self._compacted = compacted
-        self._files: dict[int, _Written] = {}  # in the order of first writing
+        self._files: BoundedMap[int, _Written] = BoundedMap(FILES_MAX)  # in the order of first writing
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
         self._task: asyncio.Task[None] | None = None
@@ -69,9 +70,7 @@ class BackgroundCompaction:
             return  # a small file: the most frequent case, with nothing to gain
         file = self._files.get(ino)
         if file is None:
-            if len(self._files) >= FILES_MAX:
-                del self._files[next(iter(self._files))]
-            file = self._files[ino] = _Written()
+            self._files.put(ino, file := _Written())
         file.replaced_bytes += replaced_bytes
         extents = file.extents
         for one in slices:

@@ -21,6 +21,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
@@ -98,12 +99,12 @@ class BlockSource:
         nearest = cache if cache is not None else store
         self._nowait = nearest if isinstance(nearest, NowaitReads) else None
         self._scratch = memoryview(bytearray(block.object_bytes_max(settings.block_bytes)))
-        self._trailers: dict[BlockRef, Trailer] = {}
-        self._ranged: dict[BlockRef, int] = {}
+        self._trailers: BoundedMap[BlockRef, Trailer] = BoundedMap(_TRAILERS_MAX)
+        self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_TRAILERS_MAX)
         self._fetching: dict[tuple[BlockRef, int, int], asyncio.Task[Sequence[Buffer]]] = {}
         self._keeping: set[BlockRef] = set()  # see `keep`
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
-        self._recent_ranges: dict[tuple[BlockRef, int, int], Sequence[Buffer]] = {}  # oldest first
+        self._recent_ranges: BoundedMap[tuple[BlockRef, int, int], Sequence[Buffer]] = BoundedMap(_RECENT_RANGES)
         self._not_on_disk: BlockRef | None = None  # the very object that was looked for last, so that one read looks once
         self.fetched_bytes = 0
         self.prefetches = 0
@@ -239,7 +240,7 @@ class BlockSource:
                 if (got := self._nowait.read_nowait(key, start, self._scratch[:length])) <= 0:
                     return None
                 trailer = self._codec.parse_trailer(bytes(self._scratch[:got]), self._objects.block(key))
-                self._remember(ref, trailer)
+                self._trailers.put(ref, trailer)
             start, length = block.segment_range(trailer, first, count)
             view = self._scratch[:length]
             if self._nowait.read_nowait(key, start, view) != length:
@@ -290,7 +291,7 @@ class BlockSource:
             return await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
         segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
         if trailer is not None:
-            self._remember(ref, trailer)
+            self._trailers.put(ref, trailer)
         self._promote(ref)
         return segments
 
@@ -309,9 +310,7 @@ class BlockSource:
                 self._waits.end(wait)
             if segments is not None:
                 if is_random and count <= 2:
-                    recent[wanted] = segments
-                    if len(recent) > _RECENT_RANGES:
-                        del recent[next(iter(recent))]
+                    recent.put(wanted, segments)
                 else:
                     self._memory.add(ref, first, segments)
                 return segments
@@ -347,14 +346,7 @@ class BlockSource:
         if times >= _RANGED_MAX:
             self.prefetch(ref)
             return
-        self._ranged[ref] = times
-        if len(self._ranged) > _TRAILERS_MAX:
-            del self._ranged[next(iter(self._ranged))]
-
-    def _remember(self, ref: BlockRef, trailer: Trailer) -> None:
-        self._trailers[ref] = trailer
-        if len(self._trailers) > _TRAILERS_MAX:
-            del self._trailers[next(iter(self._trailers))]
+        self._ranged.put(ref, times)
 
     async def _insist(self, ref: BlockRef, load: Callable[[], Awaitable[Loaded]]) -> Loaded:
         """Repeat `load` until it succeeds, fails permanently, or the deadline has passed."""

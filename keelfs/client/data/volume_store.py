@@ -13,6 +13,7 @@ import contextlib
 import threading
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.log import get_logger
 from keelfs.objects import block
 from keelfs.objects.block import REFERENCE_BYTES
@@ -53,7 +54,7 @@ class VolumeStore:
         self._past: list[ObjectStore] = []
         self._lock = threading.Lock()
         self.sources = Sources(settings.sources)
-        self._references: dict[str, Reference] = {}  # of blocks that were read in ranges
+        self._references: BoundedMap[str, Reference] = BoundedMap(_REFERENCES_MAX)  # of blocks that were read in ranges
 
     def follow(self, settings: VolumeSettings) -> None:
         """Use these settings from now on. Never blocks."""
@@ -115,9 +116,7 @@ class VolumeStore:
         """See InPlaceReads."""
         found = self._references.get(key)
         if found is None and look and (found := self.reference(key)) is not None:
-            if len(self._references) >= _REFERENCES_MAX:
-                self._references.clear()
-            self._references[key] = found
+            self._references.put(key, found)
         return None if found is None else self._from_source(found, start, length)
 
     def reference(self, key: str) -> Reference | None:

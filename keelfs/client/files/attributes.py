@@ -13,9 +13,9 @@ import asyncio
 import errno
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
-from keelfs.client.cache.recent import Recent
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable
 from keelfs.client.operations import (

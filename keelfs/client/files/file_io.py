@@ -26,9 +26,9 @@ import stat
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
-from keelfs.client.cache.recent import Recent
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends

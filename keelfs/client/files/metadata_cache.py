@@ -11,6 +11,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
+from keelfs.base.bounded import Recent
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import Attr, data_version_of, is_named, parse, version_of
@@ -18,7 +19,6 @@ from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
-from keelfs.client.cache.recent import Recent
 from keelfs.client.cache.xattr_cache import AbsentXattrs
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
 from keelfs.client.files.open_files import Handles

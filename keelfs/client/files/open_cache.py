@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.client.cache.recent import Recent
+from keelfs.base.bounded import Recent
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -19,6 +19,7 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.retry import Backoff, RetryPolicy
@@ -88,8 +89,9 @@ class QuotaReservation:
         self._meta = meta
         self._clock = clock
         self._pools: dict[int, Pool] = {0: Pool(0)}
-        self._places: dict[Place, tuple[Pool, float]] = {}
-        self._made: dict[int, int] = {}  # directories created here -> parent: they have no limits of their own
+        self._places: BoundedMap[Place, tuple[Pool, float]] = BoundedMap(PLACES_MAX)
+        # Directories created here -> parent: they have no limits of their own.
+        self._made: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
         self._covers: dict[int, Cover] = {}
         self._ticking = False
         self.limited = meta.limited
@@ -172,9 +174,7 @@ class QuotaReservation:
         pool.step = min(2 * pool.step, STEP_MAX) if response.count >= wanted else STEP_MIN
         attr = self.attr_of(file.ino)
         if attr is not None:
-            if len(self._places) >= PLACES_MAX:
-                self._places.clear()
-            self._places[self._place(attr)] = (pool, self._now() + PLACE_S)
+            self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
         cover = self._covers.get(file.ino)
         if cover is None or cover.pool is not pool:
             self.clean(file.ino)
@@ -247,9 +247,7 @@ class QuotaReservation:
     def made(self, directory: int, parent: int) -> None:
         """A directory was created: the limits of its parent apply below it."""
         if self.limited:
-            if len(self._made) >= PLACES_MAX:
-                self._made.clear()
-            self._made[directory] = parent
+            self._made.put(directory, parent)
 
     def moved(self) -> None:
         """A directory was moved to another parent: forget which limits apply where."""

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from keelfs.base.bounded import BoundedMap
+
 #: How long a process is expected to repeat its lookup, and how long the result is held. It takes milliseconds on an idle
 #: machine.
 HOLD_S: Final = 5.0
@@ -25,13 +27,12 @@ class SecondLooks:
     def __init__(self, release: Callable[[int], None]) -> None:
         self._release = release
         self._held: dict[int, asyncio.TimerHandle] = {}
-        self.pids: dict[int, float] = {}  # processes that are expected to repeat a lookup, and until when
+        # Processes that are expected to repeat a lookup, and until when.
+        self.pids: BoundedMap[int, float] = BoundedMap(_PIDS_MAX)
 
     def expect(self, pid: int) -> None:
         """The kernel got ESTALE for a system call of this process."""
-        if len(self.pids) >= _PIDS_MAX:
-            self.pids.clear()
-        self.pids[pid] = time.monotonic() + HOLD_S
+        self.pids.put(pid, time.monotonic() + HOLD_S)
 
     def expected(self, pid: int) -> bool:
         """Whether a lookup of this process has to hold the inode that it finds."""

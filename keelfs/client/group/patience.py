@@ -16,6 +16,8 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.bounded import BoundedMap
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -33,7 +35,8 @@ class Patience:
         self.clock = clock
         self._settings = settings
         self._blame = blame
-        self._suspects: dict[BlockRef, tuple[Member, float]] = {}  # owners that have not delivered, and the seconds lost
+        # Owners that have not delivered, and the seconds lost.
+        self._suspects: BoundedMap[BlockRef, tuple[Member, float]] = BoundedMap(_SUSPECTS_MAX)
         self._fetching: dict[object, float] = {}  # when own fetches began, oldest first
         self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
         self._slowest_s = 0.0  # of the recent ones
@@ -63,9 +66,7 @@ class Patience:
 
     def suspect(self, ref: BlockRef, owner: Member, lost_s: float) -> None:
         """A read has waited for the owner in vain."""
-        if len(self._suspects) >= _SUSPECTS_MAX:
-            self._suspects.clear()
-        self._suspects[ref] = (owner, lost_s)
+        self._suspects.put(ref, (owner, lost_s))
 
     @contextlib.contextmanager
     def own_fetch(self, ref: BlockRef) -> Iterator[None]:

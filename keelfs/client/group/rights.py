@@ -10,6 +10,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import REQUESTS_MAX, URL_LIFE_S
@@ -32,7 +33,7 @@ class Rights:
         self._wait_s = wait_s
         self._clock = clock
         self._is_whole = not (meta.terms.confined or meta.terms.users)
-        self._until_s: dict[tuple[int, int], float] = {}  # by slice and block
+        self._until_s: BoundedMap[tuple[int, int], float] = BoundedMap(_KNOWN_MAX)  # by slice and block
         self._requests = asyncio.Semaphore(REQUESTS_MAX // 4)
 
     def is_known(self, ref: BlockRef) -> bool:
@@ -51,8 +52,6 @@ class Rights:
                 count = (await self._meta.read(pb.Request(file_urls=wanted))).count
         except (FsError, TimeoutError):
             return False
-        if len(self._until_s) >= _KNOWN_MAX:
-            self._until_s.clear()
         for number in range(ref.number, ref.number + count):
-            self._until_s[ref.slice, number] = self._clock() + URL_LIFE_S
+            self._until_s.put((ref.slice, number), self._clock() + URL_LIFE_S)
         return count > 0

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from keelfs.client.cache.recent import Recent
+from keelfs.base.bounded import Recent
 
 CHANGES_MIN: Final = 4
 CHANGES_MAX: Final = 1024

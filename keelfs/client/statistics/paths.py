@@ -11,7 +11,7 @@ import os
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from keelfs.client.cache.recent import Recent
+from keelfs.base.bounded import Recent
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from keelfs.client.cache.recent import Recent
+from keelfs.base.bounded import Recent
 
 _THREADS_MAX: Final = 4096
 _TRUST_MIN_S, _TRUST_MAX_S = 0.0005, 5.0

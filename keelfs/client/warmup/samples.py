@@ -20,10 +20,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
 from keelfs.client.attr import parse, size_of
-from keelfs.client.cache.recent import Recent
 from keelfs.client.files.listings import page_request
 
 if TYPE_CHECKING:
