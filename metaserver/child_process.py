@@ -11,14 +11,10 @@ import asyncio
 import contextlib
 import os
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import AsyncGenerator, Mapping, Sequence
 
 from keelfs.base.pidfd import pidfd_open
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping, Sequence
-
-    from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.config import ServerConfig
 
 
 class ChildProcess:

@@ -25,6 +25,7 @@ import shlex
 import signal
 import sys
 import time
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -51,6 +52,7 @@ from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.node_time import NodeTime
@@ -68,19 +70,16 @@ from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos.latency import Durations
+from keelfs.raft.api import ClusterControl, StateMachine
 from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Member
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.raft.api import ClusterControl, StateMachine
     from keelfs.tls.contexts import TlsFiles
 
-    #: Serves the metrics of a server while the context lasts.
-    Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
+#: Serves the metrics of a server while the context lasts.
+Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
 
 _log = get_logger(__name__)
 

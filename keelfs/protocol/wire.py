@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from keelfs.core.model import Inode
     from keelfs.core.reads import Slices
 
-    #: A request and its encoded form, for the log.
-    Received = tuple[meta_pb2.Request, bytes]
+#: A request and its encoded form, for the log.
+Received = tuple[meta_pb2.Request, bytes]
 
 FRAME_BYTES_MAX: Final = 8 << 20
 REQUESTS_MAX: Final = 4096

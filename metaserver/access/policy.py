@@ -11,21 +11,18 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.time_of_day import JUMP_NS
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.trust import Trust
 from keelfs.metaserver.errors import MetaserverError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
-
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.caller import Caller
 
 _log = get_logger(__name__)
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from keelfs.base.log import get_logger
 from keelfs.tls.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from keelfs.tls.contexts import Standing, TlsFiles
     from keelfs.tls.verified import Verified
 

@@ -7,7 +7,8 @@ Whatever grows with the number of sessions or volumes is done in short steps.
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, Final
 
 from keelfs.base.paced import paced
 from keelfs.core import reads
@@ -19,23 +20,19 @@ from keelfs.metaserver.activity import directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
 from keelfs.metaserver.admin import hints, status
+from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.hints import Seen
 from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.leader_activity import ALL
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos import activity_pb2_grpc
 from keelfs.protos.latency import Durations, quantile_s
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
-
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.admin.hints import Seen
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
 
 LISTED_MAX: Final = 20
 PAGE_DEFAULT: Final = 50

@@ -12,38 +12,35 @@ import contextlib
 import errno
 import json
 import uuid
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.refusals import answering, streaming
+from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica import log_format, quota_accounts, slices_in_use
 from keelfs.metaserver.replica.node_state import NodeState
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_stores, check_volume_name, encodings_in, fill, store_to_sign_for, without_keys
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from keelfs.core.model import Inode, Volume
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.admin.tenant import Scope
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

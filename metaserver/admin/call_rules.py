@@ -7,17 +7,13 @@ both. A caller with mount grants is confined by the call's handler, which gets a
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
 
-from keelfs.core.access.grant import NODE, Mode, Role
+from keelfs.core.access.grant import NODE, Grant, Mode, Role
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.core.access.grant import Grant
-    from keelfs.metaserver.access.caller import Caller
-    from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2
 
 _SCHEDULE: Final = frozenset({"backup_interval_s", "backup_count"})
 _HIDDEN: Final = "(shown to administrators)"

@@ -8,26 +8,20 @@ Other fields go into the details, except file contents and secrets.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import AsyncIterator
+from typing import Any, Final, NamedTuple
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from keelfs.core import reads
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE
 from keelfs.core.errors import FsError
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.changelog.block import Damaged
-from keelfs.metaserver.changelog.paths import NOWHERE
+from keelfs.metaserver.changelog.path_history import Formers
+from keelfs.metaserver.changelog.paths import NOWHERE, Paths, Trail
 from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from google.protobuf.message import Message
-
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.admin.tenant import Scope
-    from keelfs.metaserver.changelog.path_history import Formers
-    from keelfs.metaserver.changelog.paths import Paths, Trail
 
 #: Shown elsewhere in a Change, or internal.
 _HIDDEN: Final = frozenset(

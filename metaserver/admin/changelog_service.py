@@ -9,30 +9,26 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator
+from typing import Final
 
 from keelfs.core import machine, reads
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.change_descriptions import Describer, Wanted
 from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
+from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.changelog.block import Damaged
-from keelfs.metaserver.changelog.log import Changelog, OtherHistory
+from keelfs.metaserver.changelog.log import Changelog, OtherHistory, Piece
 from keelfs.metaserver.changelog.paths import Paths
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.mirror.chained_feed import ChainedFeed
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protocol import wire
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.admin.tenant import Tenant
-    from keelfs.metaserver.changelog.log import Piece
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
 
 #: The limit on concurrent streams: each takes time on the event loop while there are many changes.
 READERS_MAX: Final = 64

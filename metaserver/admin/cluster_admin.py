@@ -12,28 +12,24 @@ import contextlib
 import errno
 import os
 import uuid
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Callable
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import formats
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.node_state import NodeState
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 from keelfs.raft import membership
-from keelfs.raft.api import PeerProgress
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
-
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
-    from keelfs.raft.api import ClusterControl
-    from keelfs.raft.membership import Membership
+from keelfs.raft.api import ClusterControl, PeerProgress
+from keelfs.raft.membership import Membership
 
 _log = get_logger(__name__)
 

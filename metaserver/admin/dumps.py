@@ -12,7 +12,8 @@ import json
 import os
 import sys
 import uuid
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -21,16 +22,12 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, dump_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

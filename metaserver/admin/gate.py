@@ -13,31 +13,26 @@ import contextlib
 import errno
 import inspect
 from collections import Counter
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import grpc
 
 from keelfs.base.log import get_logger
-from keelfs.core.access.grant import Role
+from keelfs.core.access.grant import Grant, Role
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
-from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.call import Call, Connection
 from keelfs.metaserver.admin.call_rules import RULES, VISITS, authorize, authorize_visit
 from keelfs.metaserver.admin.refusals import AdminPortService, abort
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from keelfs.core.access.grant import Grant
-    from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.admin.call import Connection
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
@@ -16,16 +16,12 @@ from keelfs.core.cluster import mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.admin import status
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

@@ -5,21 +5,16 @@ A hint has one sentence that says what is wrong, and one that says what to do. d
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
-from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, mean_s
+from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, Moment, Sums, mean_s
+from keelfs.metaserver.background.limit_survey import Fullest
 from keelfs.metaserver.lease.table import SLOW_RECALL_S
-from keelfs.protos.activity_pb2 import Hint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from keelfs.metaserver.activity.mount_reports import Moment, Sums
-    from keelfs.metaserver.background.limit_survey import Fullest
-    from keelfs.metaserver.serving.leader_activity import Load
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.protos.activity_pb2 import Directory
+from keelfs.metaserver.serving.leader_activity import Load
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protos.activity_pb2 import Directory, Hint
 
 _T = TypeVar("_T")
 

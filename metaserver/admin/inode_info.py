@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.inode.permission import READ
-from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS
+from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, Volume
 from keelfs.core.tree import inode_paths
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.settings import block_bytes, has_sources
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
-
-if TYPE_CHECKING:
-    from keelfs.core.model import Extent, Inode, Volume
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.admin.tenant import Scope
-    from keelfs.metaserver.leader.leader_state import LeaderState
 
 CHUNKS_SHOWN_MAX: Final = 4096
 EXTENTS_SHOWN_MAX: Final = 20_000

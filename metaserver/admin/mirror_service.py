@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import errno
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import machine, reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.cluster import chosen, claims, mirror, succession
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.mirror import new_source, node_grants, promotion
+from keelfs.metaserver.mirror.follower import Follower
+from keelfs.metaserver.mirror.known_mirrors import Known
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import distances
@@ -25,12 +29,6 @@ from keelfs.metaserver.settings import check_store
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
-
-if TYPE_CHECKING:
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.metaserver.mirror.follower import Follower
-    from keelfs.metaserver.mirror.known_mirrors import Known
 
 _log = get_logger(__name__)
 

@@ -9,27 +9,24 @@ import asyncio
 import contextlib
 import errno
 import functools
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import Any, Final, NoReturn
 
 import grpc
 
 from keelfs.core import reads
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
 from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.read_barrier import NoQuorum
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protocol import wire
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-
-    from keelfs.core.model import Volume
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.resources import ServerResources
 
 _CODES: Final = {
     errno.ENOENT: grpc.StatusCode.NOT_FOUND,

@@ -9,6 +9,7 @@ import itertools
 import os
 import time
 from collections import Counter
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,22 +18,20 @@ from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import formats, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.tree import inode_creation
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.data.store_watch import lost_text
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica import backup_state
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.settings import store_lost
 from keelfs.protos import admin_pb2
 from keelfs.tls import certificate_expiry
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.leader.leader_state import LeaderState
-    from keelfs.metaserver.leader.leadership import Leadership
-    from keelfs.metaserver.lease.table import LeaseTable
-    from keelfs.metaserver.resources import ServerResources
-    from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.tls.verified import Verified
 
 #: The most queue entries counted for a status; a longer queue is reported as at least this.

@@ -7,29 +7,24 @@ exists outside (invariant A2).
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from keelfs.core import footprint, reads
-from keelfs.core.access.grant import ALL_VOLUMES, Mode, components
+from keelfs.core.access.grant import ALL_VOLUMES, Grant, Mode, components
 from keelfs.core.context import gone
 from keelfs.core.entry import QUOTA_DIRECTORY, Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import EXEC, READ
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.changelog.paths import Trail
+from keelfs.metaserver.replica.quota_accounts import Account
 from keelfs.protocol import wire
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.core.access.grant import Grant
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.changelog.paths import Trail
-    from keelfs.metaserver.replica.quota_accounts import Account
-    from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2
 
 
 @dataclass(frozen=True, slots=True)

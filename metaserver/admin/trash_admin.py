@@ -8,28 +8,24 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
-from keelfs.core.model import NAME_MAX, Ino
+from keelfs.core.model import NAME_MAX, Ino, Volume
+from keelfs.core.reads import DirEntry
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator, Sequence
-
-    from keelfs.core.model import Volume
-    from keelfs.core.reads import DirEntry
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.admin.call import Call
-    from keelfs.metaserver.replica.writes import Writes
 
 PAGE: Final = 500
 _SPLIT_PAGE: Final = 50

@@ -19,31 +19,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine
-from keelfs.core.entry import Result
+from keelfs.core.entry import ClonePiece, Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.tree import clone_admission, clone_walk
+from keelfs.core.tree.clone_admission import Admitted
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.writes import Done, Writes
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.store.errors import StoreClosed, StoreError
 from keelfs.metaserver.store.pacing import rest
+from keelfs.metaserver.store.view import View
 from keelfs.raft.answers import settle
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
-
-    from keelfs.core.entry import ClonePiece, Item
-    from keelfs.core.tree.clone_admission import Admitted
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.replica.writes import Done, Writes
-    from keelfs.metaserver.session.delete_leases import Deletes
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.store.view import View
 
 _log = get_logger(__name__)
 

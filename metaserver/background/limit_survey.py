@@ -10,24 +10,21 @@ It runs in small steps with long pauses, so that it does not delay requests. It 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
 from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica import quota_accounts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from keelfs.core.model import Volume
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.session.quota_reservations import Reservations
-    from keelfs.protos import admin_pb2
+from keelfs.metaserver.session.quota_reservations import Reservations
+from keelfs.protos import admin_pb2
 
 INTERVAL_S: Final = 20.0
 REST: Final = 50  # the pause, as a multiple of the last survey's duration

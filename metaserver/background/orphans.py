@@ -9,20 +9,17 @@ every earlier session has reconnected or expired, because only the clients know 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.replica.writes import Writes
 
 _log = get_logger(__name__)
 

@@ -6,7 +6,7 @@ The backlogs are in the state, so a new leader continues them. The files take tu
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import codec, keys
@@ -16,13 +16,10 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import Ino
-from keelfs.metaserver.lease.table import EVERYTHING
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.lease.table import LeaseTable
-    from keelfs.metaserver.replica.writes import Writes
 
 _log = get_logger(__name__)
 

@@ -10,28 +10,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import succession
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Ino
+from keelfs.core.model import Ino, Inode
 from keelfs.core.tree import trash, tree_removal
 from keelfs.metaserver.background.evictions import Evictions
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.model import Inode
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.store.layered import LayeredStore
 
 _log = get_logger(__name__)
 

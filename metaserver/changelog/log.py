@@ -16,12 +16,13 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from keelfs.core.entry import Result
-from keelfs.core.model import Inode
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Inode, Session
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import Damaged, Point
 from keelfs.metaserver.changelog.path_history import Formers
@@ -29,13 +30,7 @@ from keelfs.metaserver.changelog.segments import Segments, Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from keelfs.core.entry import Item
-    from keelfs.core.model import Session
-    from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk
 
 SEGMENT_MAX: Final = 64 << 20
 _PIECE_BYTES: Final = 1 << 20

@@ -10,17 +10,14 @@ Moves of files are not stored, because there may be as many as operations.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Session
 from keelfs.protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.model import Session
 
 FACTS_MAX: Final = 200_000
 

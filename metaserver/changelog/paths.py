@@ -12,16 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
-
-if TYPE_CHECKING:
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.changelog.path_history import Formers
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.changelog.path_history import Formers
 
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000

@@ -16,7 +16,8 @@ from __future__ import annotations
 import errno
 import os
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.changelog import block
@@ -24,11 +25,7 @@ from keelfs.metaserver.changelog.block import Block, Damaged, Point
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.protos import changelog_pb2
 from keelfs.raft.log.atomic_file import replace
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.raft.log.disk import Disk
+from keelfs.raft.log.disk import Disk
 
 _log = get_logger(__name__)
 

@@ -15,19 +15,16 @@ import asyncio
 import errno
 import hashlib
 import ipaddress
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core.access.grant import Mode
 from keelfs.core.errors import FsError
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-
-    from keelfs.metaserver.access.permit import Permit
-    from keelfs.metaserver.session.streams import Stream
 
 SWEEP_S: Final = 1.0
 GRACE_S: Final = 3.0

@@ -10,25 +10,20 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import keys
 from keelfs.core.data import extents
+from keelfs.core.entry import CompactChunk
 from keelfs.core.errors import FsError
-from keelfs.core.model import ZEROS
-from keelfs.metaserver.buckets import Block
+from keelfs.core.model import ZEROS, Extent
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.buckets import Block, VolumeObjects
+from keelfs.metaserver.limits.owners import Owner
+from keelfs.metaserver.session.turns import Share
 from keelfs.protos.url_limits import READ_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.core.entry import CompactChunk
-    from keelfs.core.model import Extent
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.buckets import VolumeObjects
-    from keelfs.metaserver.limits.owners import Owner
-    from keelfs.metaserver.session.turns import Share
 
 _READS_AT_ONCE: Final = 8
 #: What one read of the store is charged to the identity's share.

@@ -7,24 +7,21 @@ them back in the same way. After a failure it tries again when the claim has lap
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.entry import FinishDeletes
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.buckets import VolumeObjects
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.settings import is_presigned
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.core.model import Volume
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.buckets import VolumeObjects
-    from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.session.delete_leases import Deletes
 
 INTERVAL_S: Final = 2.0
 _SERVICE: Final = 0  # in place of a session

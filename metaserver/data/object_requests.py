@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint, reads
@@ -20,24 +21,18 @@ from keelfs.core.data import extents, slice_leases, slices
 from keelfs.core.data.slice_uses import Use
 from keelfs.core.entry import CompactChunk
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.model import CHUNK_BYTES, ZEROS
+from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Volume
 from keelfs.core.ops import compact_chunk
 from keelfs.core.tree import contents
 from keelfs.metaserver import buckets, settings
-from keelfs.metaserver.buckets import Block
+from keelfs.metaserver.buckets import Block, VolumeObjects
 from keelfs.metaserver.data import readable
 from keelfs.metaserver.data.copy_check import CopyCheck
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.core.model import Extent, Volume
-    from keelfs.metaserver.buckets import VolumeObjects
-    from keelfs.metaserver.resources import ServerResources
-    from keelfs.metaserver.session.streams import Stream
 
 #: What a request is charged to its identity's share: about the time to sign a full answer.
 _REQUEST_S: Final = 0.0005

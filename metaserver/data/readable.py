@@ -9,17 +9,14 @@ inode numbers. If the search misses one, the session reads through the server, w
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import footprint, keys
 from keelfs.core.data import extents, slices
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.metaserver.access.guard import Guard
-    from keelfs.metaserver.session.turns import Share
+from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.session.turns import Share
 
 #: A step looks at one inode or one extent.
 STEPS_MAX: Final = 8192

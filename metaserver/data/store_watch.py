@@ -13,28 +13,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import succession
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
 from keelfs.core.tree import inode_creation
+from keelfs.metaserver.buckets import Buckets
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.settings import store_lost
+from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.model import Volume
-    from keelfs.metaserver.buckets import Buckets
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.resources import ServerResources
-    from keelfs.metaserver.session.sessions import LiveSession, Sessions
-    from keelfs.protos import meta_pb2 as pb
 
 INTERVAL_S: Final = 5.0
 _ID_MAX: Final = 64

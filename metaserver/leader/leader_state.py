@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, quarantine, reads, volumes
 from keelfs.core.cluster import formats, mirror, succession
-from keelfs.core.entry import Reap
+from keelfs.core.entry import Fence, Reap
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.reads import Doomed
 from keelfs.metaserver.background import recharger, space
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.limit_survey import LimitSurvey
@@ -58,19 +60,12 @@ from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.permits import Permits
 from keelfs.metaserver.session.quota_reservations import Reservations
-from keelfs.metaserver.session.sessions import Sessions
+from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import is_synchronous
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-
-    from keelfs.core.entry import Fence
-    from keelfs.core.reads import Doomed
-    from keelfs.metaserver.session.sessions import LiveSession
 
 _log = get_logger(__name__)
 

@@ -14,16 +14,13 @@ overtaken.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from keelfs.core import footprint, reads
-from keelfs.core.entry import RENAME_EXCHANGE, SetAttrValid
-
-if TYPE_CHECKING:
-    from keelfs.core.entry import Result
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import ReadTxn
-    from keelfs.protos import meta_pb2
+from keelfs.core.entry import RENAME_EXCHANGE, Result, SetAttrValid
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+from keelfs.protos import meta_pb2
 
 #: The last late change is remembered for at least this many inodes. Forgetting one can only set a change aside needlessly.
 REMEMBERED: Final = 16_384

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import errno
 from collections import Counter, defaultdict
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keelfs.core import footprint, keys, machine, reads
 from keelfs.core.errors import CorruptState, FsError
@@ -20,17 +21,12 @@ from keelfs.core.ops import copy_range
 from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.headroom import adjust
-from keelfs.metaserver.lease.table import EVERYTHING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container
-
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.lease.table import LeaseTable
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.protos import meta_pb2
+from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protos import meta_pb2
 
 #: A volume that holds more has no leases. Beyond twice as much, it grows by at most STEP_BYTES a change. So its holders are
 #: gone long before it reaches BYTES_MAX.

@@ -9,35 +9,31 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import footprint, keys, reads
 from keelfs.core.cluster import formats
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.model import Inode
 from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease import records
-from keelfs.metaserver.lease.table import EVERYTHING, Lease
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.table import EVERYTHING, Lease, LeaseTable
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.sessions import Sessions
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.lease.admission import Admission
-    from keelfs.metaserver.lease.table import LeaseTable
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.session.cache_interest import CacheInterest
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.sessions import Sessions
-    from keelfs.metaserver.session.streams import Stream
 
 #: A session with more directories must return them all. Mounts stay well below this.
 HELD_MAX: Final = 40_000

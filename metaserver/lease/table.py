@@ -11,28 +11,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import footprint
+from keelfs.core.entry import Item, Result
 from keelfs.core.inode import ancestors
-from keelfs.metaserver.lease.headroom import LeaseRoom, adjust
+from keelfs.core.model import Inode, Session
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.lease.headroom import LeaseRoom, Scope, adjust
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.sessions import Sessions
 from keelfs.protos import meta_pb2
 from keelfs.raft.answers import settle
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.model import Inode, Session
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.lease.headroom import Scope
-    from keelfs.metaserver.session.sessions import Sessions
 
 REPORT: Final[int] = meta_pb2.Recall.REPORT
 EVERYTHING: Final[int] = meta_pb2.Recall.EVERYTHING

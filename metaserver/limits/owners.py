@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, Generic, NamedTuple, TypeVar
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import Caller
 
 _T = TypeVar("_T")
 

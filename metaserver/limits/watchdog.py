@@ -14,12 +14,10 @@ import gc
 import signal
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.protos import meta_pb2
+from keelfs.protos import meta_pb2
 
 STALL_S: Final = 0.5  # half of the shortest election time-out
 TICK_S: Final = 0.05

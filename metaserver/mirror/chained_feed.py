@@ -14,17 +14,14 @@ Rules
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
+from keelfs.core.cluster.mirror import Mirror
 from keelfs.metaserver.changelog.block import deflate
+from keelfs.metaserver.changelog.log import Piece
 from keelfs.metaserver.errors import AdminError
 from keelfs.protos import changelog_pb2, raft_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.core.cluster.mirror import Mirror
-    from keelfs.metaserver.changelog.log import Piece
 
 #: Each takes a second while there are no new records, and less otherwise.
 _VAIN_MAX: Final = 5

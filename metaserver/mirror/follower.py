@@ -14,32 +14,28 @@ import asyncio
 import contextlib
 import errno
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
-from keelfs.core.entry import Fence, Item, MirrorRecord
+from keelfs.core.entry import Fence, Item, MirrorRecord, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.limits.walks import WALKS_S, Walks
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.raft.errors import ReplicationError
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-
-    from keelfs.core.entry import Result
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.resources import ServerResources
-
-    _Items = tuple[Item, ...]
+_Items = tuple[Item, ...]
 
 _log = get_logger(__name__)
 

@@ -21,23 +21,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from keelfs.metaserver.data import object_requests
+from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol.client_stream import ClientStream, Disconnected
+from keelfs.protocol.wire import Received
 from keelfs.protos import meta_pb2
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.metaserver.replica.read_barrier import Reached
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.session.streams import Stream
-    from keelfs.protocol.client_stream import ClientStream, Disconnected
-    from keelfs.protocol.wire import Received
 
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
 HERE: Final = frozenset(

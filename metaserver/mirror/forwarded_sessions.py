@@ -10,31 +10,25 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
+from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, Session
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
-from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.endings import Ending
-from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
-from keelfs.protocol.client_stream import Disconnected
+from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
+from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.permit import Permit
-    from keelfs.metaserver.mirror.other_cluster import OtherCluster
-    from keelfs.metaserver.session.sessions import Sessions
-    from keelfs.protocol.client_stream import ClientStream
 
 _log = get_logger(__name__)
 

@@ -12,20 +12,17 @@ that mirrors can report after the source itself was away.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.cluster import claims
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.replica.writes import Writes
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.writes import Writes
 
 _log = get_logger(__name__)
 

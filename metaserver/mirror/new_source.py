@@ -7,27 +7,23 @@ owner had at that point. A mirror with records that the new owner never had cann
 
 from __future__ import annotations
 
+import asyncio
 import errno
+from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
-from keelfs.core.entry import EndMirror, Item, MirrorRecord, TurnMirror
+from keelfs.core.entry import EndMirror, Item, MirrorRecord, Op, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.mirror.follower import ANEW
 from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import AsyncIterator
-
-    from keelfs.core.entry import Op
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

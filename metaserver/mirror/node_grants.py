@@ -6,20 +6,15 @@ or to take the data back. So a source with mirrors gives its own nodes the role 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keelfs.core import entry as ops
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role
 from keelfs.core.cluster import claims, succession
-from keelfs.metaserver.access.policy import Denied
-
-if TYPE_CHECKING:
-    from keelfs.core.cluster.claims import Claim
-    from keelfs.metaserver.access.policy import Policy
-    from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.resources import ServerResources
+from keelfs.core.cluster.claims import Claim
+from keelfs.metaserver.access.policy import Denied, Policy
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
 
 
 async def add_own(resources: ServerResources, writes: Writes) -> None:

@@ -7,6 +7,7 @@ the calling task.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
@@ -14,12 +15,9 @@ import grpc
 from keelfs.metaserver.config import split_address
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.protocol.client_stream import ClientStream, Disconnected
-from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc, meta_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from keelfs.protos import meta_pb2
     from keelfs.tls.contexts import PemBytes, TlsFiles
 
 #: Records come in batches of 1 MiB, but a single one may be as large as an entry of the log.

@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

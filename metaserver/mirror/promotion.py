@@ -11,23 +11,21 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core import entry as ops
 from keelfs.core.cluster import claims, succession
+from keelfs.core.cluster.succession import Handover
+from keelfs.core.entry import Result
 from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror.node_grants import may_take_over
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
-
-if TYPE_CHECKING:
-    from keelfs.core.cluster.succession import Handover
-    from keelfs.core.entry import Result
-    from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 

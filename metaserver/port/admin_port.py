@@ -19,26 +19,24 @@ import asyncio
 import os
 import secrets
 import socket
+import ssl
 import time
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
+
+import grpc
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access.caller import Caller, of_connection
 from keelfs.metaserver.admin.call import Connection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
 from keelfs.metaserver.port.foreign_protocols import http1
-from keelfs.metaserver.port.listener import LINGER_S, Listener
+from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
 from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
-    from pathlib import Path
-
-    import grpc
-
-    from keelfs.metaserver.port.listener import Opening, PortLimits
     from keelfs.tls.verified import Verified
 
 _log = get_logger(__name__)

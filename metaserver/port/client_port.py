@@ -18,29 +18,25 @@ Rules
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Final, cast
+from collections.abc import Callable, Coroutine
+from typing import Final, cast
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port import foreign_protocols
-from keelfs.metaserver.port.listener import LINGER_S, Listener, PortLimits
+from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
+from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import GONE, Ending, broken
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.consensus.notices import Notices
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Coroutine
-
-    from keelfs.metaserver.port.listener import Opening
-    from keelfs.metaserver.serving.session_streams import SessionStreams
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.session.streams import Stream
 
 _log = get_logger(__name__)
 

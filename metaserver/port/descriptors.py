@@ -7,13 +7,11 @@ The reserve is for the log, the state, the changelog, state images, child proces
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
+from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port.listener import PortLimits
-
-if TYPE_CHECKING:
-    from keelfs.metaserver.config import ServerConfig
 
 _log = get_logger(__name__)
 

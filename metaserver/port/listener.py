@@ -16,19 +16,17 @@ import asyncio
 import contextlib
 import operator
 import socket
+import ssl
 import struct
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.raft.consensus.notices import Notices
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
 
 _log = get_logger(__name__)
 

@@ -7,6 +7,7 @@ next connection.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc
@@ -15,24 +16,21 @@ from grpc_reflection.v1alpha import reflection
 
 from keelfs.base import descriptor_limit
 from keelfs.base.exit_codes import ServerExitCode
-from keelfs.metaserver.config import SOCKETS, ServerError, split_address
+from keelfs.metaserver.admin.activity_service import ActivityService
+from keelfs.metaserver.admin.admin_service import AdminService
+from keelfs.metaserver.admin.changelog_service import ChangelogService
+from keelfs.metaserver.admin.gate import Gate
+from keelfs.metaserver.admin.mirror_service import MirrorService
+from keelfs.metaserver.config import SOCKETS, ServerConfig, ServerError, split_address
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.serving.session_streams import SessionStreams
+from keelfs.metaserver.session.endings import Ending
 from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from keelfs.metaserver.admin.activity_service import ActivityService
-    from keelfs.metaserver.admin.admin_service import AdminService
-    from keelfs.metaserver.admin.changelog_service import ChangelogService
-    from keelfs.metaserver.admin.gate import Gate
-    from keelfs.metaserver.admin.mirror_service import MirrorService
-    from keelfs.metaserver.config import ServerConfig
-    from keelfs.metaserver.serving.session_streams import SessionStreams
-    from keelfs.metaserver.session.endings import Ending
     from keelfs.tls.contexts import Contexts, TlsFiles
     from keelfs.tls.verified import Verified
 

@@ -17,8 +17,9 @@ import asyncio
 import errno
 import threading
 import traceback
-from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from typing import Any, Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, reads, volumes
@@ -26,25 +27,18 @@ from keelfs.core.cluster import succession
 from keelfs.core.entry import Entry, Item, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState
 from keelfs.metaserver.changelog.block import Point
+from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.replica.stepwise import Application
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.replica.stepwise import Application, Steps
 from keelfs.metaserver.store import state_stream
-from keelfs.metaserver.store.api import check_applied, check_digest
+from keelfs.metaserver.store.api import Incoming, Store, check_applied, check_digest
 from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull
 from keelfs.metaserver.store.marks import Marks, StateDigest
 from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.metaserver.store.view import View
 from keelfs.raft.api import UNFINISHED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from keelfs.metaserver.changelog.log import Changelog
-    from keelfs.metaserver.replica.observers import Observers
-    from keelfs.metaserver.replica.stepwise import Steps
-    from keelfs.metaserver.store.api import Incoming, Store
-    from keelfs.metaserver.store.view import View
 
 _log = get_logger(__name__)
 

@@ -7,22 +7,17 @@ Any other belongs to a single node. Nothing here converts one into the other.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.cluster import formats
-from keelfs.metaserver.config import ServerError
-from keelfs.raft.api import ClusterControl, Replicator
+from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.raft.api import ClusterControl, Replicator, StateMachine
+from keelfs.raft.errors import ReplicationError
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
-
-if TYPE_CHECKING:
-    from keelfs.metaserver.config import ServerConfig
-    from keelfs.raft.api import StateMachine
-    from keelfs.raft.errors import ReplicationError
-    from keelfs.raft.log.identity import Identity
-    from keelfs.raft.log.syncer import SyncCounters
-
+from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.syncer import SyncCounters
 
 BOOK_NAME: Final = "peers"  # equals keelfs.raft.peer.peer_book.FILE_NAME, which a single node need not import
 

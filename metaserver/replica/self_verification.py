@@ -12,18 +12,15 @@ raft/offline/quarantine.py).
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+import random
+from collections.abc import Callable
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.raft.api import ClusterControl
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from keelfs.metaserver.replica.applier import Applier
-    from keelfs.raft.api import ClusterControl
 
 _log = get_logger(__name__)
 

@@ -10,20 +10,17 @@ The state is read from a view, in a worker thread, and returned in pieces; memor
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
+from keelfs.core.model import Inode
+from keelfs.metaserver.store.view import View
 from keelfs.protos import admin_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.core.model import Inode
-    from keelfs.metaserver.store.view import View
 
 #: Slices per piece. A piece may exceed this by the slices of one chunk.
 PIECE_SLICES: Final = 1 << 16

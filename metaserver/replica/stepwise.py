@@ -6,20 +6,17 @@ reaches the store in the last step. The state and its digest do not depend on wh
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator
 from time import perf_counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from keelfs.core.entry import Entry, Result
+from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer
 from keelfs.metaserver.limits.watchdog import WATCHDOG
+from keelfs.metaserver.store.api import Store
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from keelfs.core.entry import Entry, Result
-    from keelfs.core.txn import WriteTxn
-    from keelfs.metaserver.store.api import Store
-
-    Steps = Callable[[WriteTxn, Entry], Iterable[Result]]
+Steps = Callable[[WriteTxn, Entry], Iterable[Result]]
 
 STEP_S: Final = 0.02
 #: Operations that take less are not measured. They are bounded by the size of an entry.

@@ -8,38 +8,33 @@ from __future__ import annotations
 import asyncio
 import errno
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.core import footprint, reads
-from keelfs.core.access.grant import Role, components
+from keelfs.core.access.grant import Grant, Role, components
 from keelfs.core.errors import FsError
+from keelfs.core.model import Inode, Volume
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
+from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
+from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.serving import open_claims
 from keelfs.metaserver.session import session_limits
+from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.endings import Ending
-from keelfs.metaserver.session.permits import CHANGED, denied
-from keelfs.metaserver.session.sessions import AttachRefused
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.permits import CHANGED, Permits, denied
+from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
+from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.settings import encodings_in
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
-
-if TYPE_CHECKING:
-    from keelfs.core.access.grant import Grant
-    from keelfs.core.model import Inode, Volume
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.lease.admission import Admission
-    from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
-    from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
-    from keelfs.metaserver.replica.read_barrier import Barrier
-    from keelfs.metaserver.session.budgets import Budgets
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.permits import Permits
-    from keelfs.metaserver.session.sessions import LiveSession, Sessions
-    from keelfs.metaserver.session.stalls import Stalls
 
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64

@@ -12,21 +12,18 @@ import itertools
 import random
 import time
 from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.metaserver.activity.directories import Directories
 from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S
 from keelfs.metaserver.activity.sampler import PERIOD_S, Sampler
 from keelfs.metaserver.activity.tally import LEADER, Tally
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.metaserver.resources import ServerResources
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.session.streams import Stream
-    from keelfs.protocol.wire import Received
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol.wire import Received
 
 ALL: Final = 0  # in place of a volume's number
 #: Reports are read at most this often for one session, and for those of one identity. The next has what a skipped one had.

@@ -9,27 +9,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import codec, footprint, keys, reads
 from keelfs.core.entry import Create, Op
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.inode.permission import EXEC
+from keelfs.core.model import Inode
 from keelfs.core.space import budgets
 from keelfs.core.tree import directory, orphan_mark, trash
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.records import DIRECTORY
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.guard import Guard
-    from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.session.turns import Share
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.turns import Share
 
 _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # of removed directories above a removed file

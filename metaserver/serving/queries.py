@@ -7,47 +7,42 @@ its own volume; for any other number it gets ENOENT.
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import reads
+from keelfs.core.codec import KeptAccount
 from keelfs.core.context import gone
 from keelfs.core.data import digests
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.permission import READ, require
 from keelfs.core.lock.locks import F_UNLCK
+from keelfs.core.model import Inode
 from keelfs.core.ops.lock import requested
 from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.own_trash import OwnTrash
+from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.data import object_requests
+from keelfs.metaserver.data.cache_groups import CacheGroups
+from keelfs.metaserver.data.store_watch import StoreWatch
+from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
-from keelfs.metaserver.serving.listing_pages import PageKey
-from keelfs.metaserver.session.open_files import too_many_open
+from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
+from keelfs.metaserver.session.quota_reservations import Reservations
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import is_presigned
 from keelfs.protocol import wire
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.core.codec import KeptAccount
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.background.clones import Clones
-    from keelfs.metaserver.background.orphans import Orphans
-    from keelfs.metaserver.background.sweeper import Sweeper
-    from keelfs.metaserver.data.cache_groups import CacheGroups
-    from keelfs.metaserver.data.store_watch import StoreWatch
-    from keelfs.metaserver.lease.lessor import Lessor
-    from keelfs.metaserver.serving.listing_pages import ListingPages
-    from keelfs.metaserver.session.cache_interest import CacheInterest
-    from keelfs.metaserver.session.delete_leases import Deletes
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.quota_reservations import Reservations
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.metaserver.session.streams import Stream
-    from keelfs.protos import meta_pb2
+from keelfs.protos import meta_pb2
 
 _log = get_logger(__name__)
 

@@ -7,16 +7,14 @@ GATHER_S share one, so the traffic between nodes does not grow with the number o
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from keelfs.metaserver.replica.read_barrier import Barrier
-    from keelfs.metaserver.session.endings import Ending
-    from keelfs.metaserver.session.streams import Stream
-    from keelfs.raft.errors import ReplicationError
+from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.streams import Stream
+from keelfs.raft.errors import ReplicationError
 
 GATHER_S: Final = 0.05
 

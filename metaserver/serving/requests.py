@@ -11,41 +11,36 @@ turn waits in the stream's lane (session/turns.py).
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
+from typing import Final, Protocol, TypeVarTuple
 
 from keelfs.core import machine
 from keelfs.core.entry import Clone, CommitSlices, CompactChunk, Item, LeaseIds, MkDir, Repack, Result, SetLock
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.metaserver.access.guard import Forbidden
+from keelfs.metaserver.access.policy import Policy
+from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.limits.walks import seconds_of
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
-from keelfs.metaserver.serving.queries import QUERIES
+from keelfs.metaserver.replica.writes import Done, Writes
+from keelfs.metaserver.serving.queries import QUERIES, Queries
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import changes_data
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
-from keelfs.metaserver.session.lock_counts import too_many_locks
+from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
+from keelfs.raft.errors import ReplicationError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.metaserver.access.policy import Policy
-    from keelfs.metaserver.access.subtree import Subtree
-    from keelfs.metaserver.replica.writes import Done, Writes
-    from keelfs.metaserver.serving.queries import Queries
-    from keelfs.metaserver.session.acknowledgements import Acknowledgements
-    from keelfs.metaserver.session.lock_counts import LockCounts
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.protos import meta_pb2
-    from keelfs.raft.errors import ReplicationError
-
-    #: The reads of one frame, each with the name of its operation.
-    Reads = list[tuple[meta_pb2.Request, str]]
+#: The reads of one frame, each with the name of its operation.
+Reads = list[tuple[meta_pb2.Request, str]]
 
 
 Ts = TypeVarTuple("Ts")

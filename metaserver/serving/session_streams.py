@@ -15,8 +15,9 @@ import asyncio
 import contextlib
 import errno
 import itertools
+from collections.abc import Mapping, MutableSequence, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -26,18 +27,28 @@ from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
+from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.read_barrier import NoQuorum
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.serving.leader_activity import LeaderActivity
+from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.serving.requests import WAITING_BYTES, Requests
 from keelfs.metaserver.session import stalls
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.endings import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, broken
+from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.permits import REVIEW_S
-from keelfs.metaserver.session.sessions import AttachRefused
+from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.errors import StoreFull
@@ -46,22 +57,6 @@ from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.lease_times import CACHED_S
 from keelfs.protos.meta_pb2 import End, Notification
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, MutableSequence, Sequence
-
-    from keelfs.core.model import Volume
-    from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.resources import ServerResources
-    from keelfs.metaserver.serving.attachments import Attachments
-    from keelfs.metaserver.serving.leader_activity import LeaderActivity
-    from keelfs.metaserver.serving.queries import Queries
-    from keelfs.metaserver.session.acknowledgements import Acknowledgements
-    from keelfs.metaserver.session.lock_counts import LockCounts
-    from keelfs.metaserver.session.sessions import LiveSession
-
 
 _log = get_logger(__name__)
 

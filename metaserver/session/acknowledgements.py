@@ -14,15 +14,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.lease_times import LEASE_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from keelfs.metaserver.session.streams import Stream
 
 _LOOK_S: Final = LEASE_S / 8
 SLOW_S: Final = 0.5

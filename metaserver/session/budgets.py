@@ -10,27 +10,24 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.core.entry import Item
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, owner_of
 from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Conduct
 from keelfs.metaserver.session import open_files
+from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHED
+from keelfs.metaserver.session.lock_counts import LockCounts
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.sessions import Sessions
 from keelfs.metaserver.session.streams import NUMBERS_CREDIT_S, Budget, Stream
 from keelfs.metaserver.session.turns import ALONE, SHARED, UNLIMITED, Share
 from keelfs.protos.lease_times import LEASE_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping, Sequence
-
-    from keelfs.core.entry import Item
-    from keelfs.metaserver.access.caller import Caller
-    from keelfs.metaserver.session.cache_interest import CacheInterest
-    from keelfs.metaserver.session.lock_counts import LockCounts
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.sessions import Sessions
 
 _log = get_logger(__name__)
 

@@ -23,26 +23,23 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import entry as ops
+from keelfs.core.entry import Arrivals, Item, Op, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.permission import READ
+from keelfs.core.model import Inode
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.endings import OVERWATCHED
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.streams import Stream
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from keelfs.core.entry import Arrivals, Item, Op, Result
-    from keelfs.core.model import Inode
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.session.acknowledgements import Acknowledgements
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.streams import Stream
-
-    #: Sends the invalidations of an operation to the streams with these bits.
-    _Touch = Callable[["CacheInterest", int, Op, Result], None]
+#: Sends the invalidations of an operation to the streams with these bits.
+_Touch = Callable[["CacheInterest", int, Op, Result], None]
 
 #: The watches of ended streams are removed together, when there is one such stream for this many live ones.
 _LEFT_SHARE: Final = 16

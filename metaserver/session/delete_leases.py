@@ -16,23 +16,19 @@ from __future__ import annotations
 
 import errno
 from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.usage import UNIT
-from keelfs.core.reads import statfs
+from keelfs.core.reads import Doomed, statfs
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos.meta_pb2 import DeletesWaiting, Notification
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.reads import Doomed
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.session.sessions import LiveSession
 
 CLAIM_LIMIT: Final = 1024
 CLAIM_DEFAULT: Final = 256

@@ -7,17 +7,14 @@ into the frame under construction (`frame`, then `wake`), which saves a copy.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from keelfs.metaserver.session.endings import (
     SLOW,
     Ending,
 )
 from keelfs.protos import meta_pb2
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 FRAME_BYTES_AIM: Final = 1 << 20
 FRAME_RESPONSES_MAX: Final = 2048

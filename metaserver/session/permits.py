@@ -17,30 +17,27 @@ import secrets
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protos import meta_pb2
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
-
-if TYPE_CHECKING:
-    from keelfs.core.access.grant import Grant
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import ReadTxn
-    from keelfs.metaserver.access.policy import Policy
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.session.open_files import OpenFiles
-    from keelfs.metaserver.session.sessions import LiveSession
-    from keelfs.protos import meta_pb2
 
 REVIEW_S: Final = 1.0
 #: For so long after its credential has expired, a session keeps its locks and can be resumed. A longer lease adds its excess:

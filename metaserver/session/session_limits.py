@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.core.access.grant import ALL_VOLUMES
-from keelfs.metaserver.access.policy import covering_grant
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.access.policy import Policy, covering_grant
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of, reserves
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.metaserver.access.permit import Permit
-    from keelfs.metaserver.access.policy import Policy
 
 #: One name leaves half of the server's sessions to others, but at most this many.
 RESERVE_MAX: Final = 4096

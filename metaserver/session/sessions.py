@@ -21,31 +21,29 @@ import contextlib
 import hmac
 import math
 import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Ino, Session
+from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.limits.owners import leaves_reserve
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, REPLACED, Ending
-from keelfs.metaserver.session.session_limits import Occupant
+from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
 from keelfs.protos.session_limits import RANDOM_BYTES
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-
-    from keelfs.core.entry import Item, Result
-    from keelfs.core.model import Ino, Session
-    from keelfs.metaserver.access.permit import Permit
-    from keelfs.metaserver.replica.observers import Handlers
-    from keelfs.metaserver.replica.writes import Writes
-    from keelfs.metaserver.session.session_limits import SessionLimit
-    from keelfs.metaserver.session.streams import Stream
     from keelfs.tls.verified import Verified
 
 _log = get_logger(__name__)

@@ -15,19 +15,16 @@ import errno
 import math
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
 from keelfs.metaserver.session.endings import Ending
 from keelfs.protos import admin_pb2
 from keelfs.protos.meta_pb2 import End
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.metaserver.access.caller import Caller
 
 _log = get_logger(__name__)
 

@@ -6,16 +6,13 @@ without the log.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterator
+from typing import Protocol
 
 from keelfs.core.chain import DIGEST_BYTES
 from keelfs.core.txn import WriteTxn
 from keelfs.metaserver.store.pairs import Pair
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.metaserver.store.view import View
+from keelfs.metaserver.store.view import View
 
 
 class Incoming(Protocol):

@@ -22,18 +22,14 @@ Everything here runs on the event loop, except LayeredStore.write_frozen.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from keelfs.metaserver.store.errors import StoreError, StoreFull
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from keelfs.metaserver.store.layered import LayeredStore
-
+from keelfs.metaserver.store.layered import LayeredStore
 
 #: The share of the memory limits that background work may use. More would make checkpoints long, which slows the event loop.
 _SPARE: Final = 0.25

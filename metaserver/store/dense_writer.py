@@ -13,15 +13,13 @@ Works inside one write transaction of lmdb_store.py, which also translates its e
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+import lmdb
 
-    import lmdb
-
-    from keelfs.metaserver.store.page_walk import PageFile
+from keelfs.metaserver.store.page_walk import PageFile
 
 #: The number of new keys in one gap that justifies moving up to a page of old ones.
 _GAP_KEYS: Final = 16
