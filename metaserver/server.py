@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Final
 import uvloop
 
 from keelfs.base import descriptor_limit
+from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import configure_logs, get_logger
@@ -180,7 +181,7 @@ class Server:
 
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
-        RealDisk().make_directory(os.fspath(directory))
+        make_directory(directory, strict=True)
         store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes)
         try:
             machine.require_format(store)

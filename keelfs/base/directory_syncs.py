@@ -37,26 +37,32 @@ class DirectorySyncs:
                 turns.succeeded = turns.begun
 
 
-def make_directory(path: str | os.PathLike[str], mode: int = 0o700) -> None:
-    """Create a directory and its parents durably, unless it exists. The parents get the default mode."""
+def make_directory(path: str | os.PathLike[str], mode: int = 0o700, *, strict: bool = False) -> None:
+    """Create a directory and its parents durably, unless it exists. The parents get the default mode. `strict`: fail if a
+    parent cannot be synced, for whatever reason."""
     if os.path.isdir(path):
         return
     parent = os.path.dirname(os.path.abspath(path))
-    make_directory(parent, 0o777)
+    make_directory(parent, 0o777, strict=strict)
     with contextlib.suppress(FileExistsError):
         os.mkdir(path, mode)
     if not os.path.isdir(path):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), os.fspath(path))
-    with contextlib.suppress(PermissionError):  # one may create names in a directory that one cannot read
-        sync_directory(parent)
+    try:
+        sync_directory(parent, strict=strict)
+    except PermissionError:  # one may create names in a directory that one cannot read
+        if strict:
+            raise
 
 
-def sync_directory(path: str) -> None:
+def sync_directory(path: str | os.PathLike[str], *, strict: bool = False) -> None:
+    """Some network file systems cannot sync a directory, because their servers store names at once. That is an error only
+    with `strict`: a node's log and state must not rely on it."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # some network file systems have no such call: their servers store names at once
+        if strict or error.errno != errno.EINVAL:
             raise
     finally:
         os.close(fd)

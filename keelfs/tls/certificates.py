@@ -148,7 +148,7 @@ def renew(path: Path, *, days: int = LEAF_DAYS, clock: Callable[[], float] = tim
             make_client(draft, old.name, days=days, clock=clock)
         os.replace(draft / f"{old.name}.key", path.with_suffix(".key"))
         os.replace(draft / f"{old.name}.crt", path)
-    sync_directory(str(directory))
+    sync_directory(directory)
     return path
 
 
@@ -398,7 +398,7 @@ def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _make_directory(directory: Path) -> None:
     try:
-        make_directory(os.fspath(directory))
+        make_directory(directory)
     except OSError as error:
         raise CertificateError(f"{directory}: {error.strerror}") from error
 
@@ -447,7 +447,7 @@ def write_file(path: Path, data: bytes, mode: int, *, replace: bool = False) -> 
             (os.replace if replace else os.link)(draft, path)  # link fails when the name is taken
         finally:
             draft.unlink(missing_ok=True)
-        sync_directory(str(path.parent))
+        sync_directory(path.parent)
     except FileExistsError as error:
         raise CertificateError(f"{path} exists, and is not overwritten; {_instead(path.stem)}") from error
     except OSError as error:

@@ -10,6 +10,7 @@ from typing import Final
 
 import lmdb
 
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.metaserver.store import record
 from keelfs.metaserver.store.lmdb_errors import translated
 from keelfs.metaserver.store.page_walk import check_pages
@@ -47,7 +48,7 @@ def create(data: Path) -> None:
                 txn.put(record.KEY, record.pack(record.Record(0)))
             extend_to_last_page(fresh, env)
         fresh.rename(data)
-        sync(data.parent)
+        sync_directory(data.parent, strict=True)
 
 
 def whole_pages(size: int) -> int:

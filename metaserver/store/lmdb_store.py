@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 
 import lmdb
 
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.metaserver.store import data_file, record
 from keelfs.metaserver.store.dense_writer import DenseWriter
 from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
@@ -246,7 +247,7 @@ class LmdbStore:
         with translated(directory):
             self._env.copy(str(directory), compact=compact)
             data_file.sync(directory / "data.mdb")
-            data_file.sync(directory)
+            sync_directory(directory, strict=True)
 
     def stat(self) -> StoreStat:
         with translated(self._path):
@@ -378,10 +379,11 @@ def _incoming(data: Path) -> Path:
 
 
 def _make_directory(directory: Path) -> None:
+    """A missing parent is an error: the store must not appear where a disk is not mounted."""
     with translated(directory):
         if not directory.is_dir():
             directory.mkdir(mode=0o700, exist_ok=True)
-            data_file.sync(directory.parent)
+            sync_directory(directory.parent, strict=True)
 
 
 def _exists(path: Path) -> bool:

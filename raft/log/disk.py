@@ -14,6 +14,8 @@ import fcntl
 import os
 from typing import Protocol
 
+from keelfs.base.directory_syncs import make_directory, sync_directory
+
 _FLAG_UNSUPPORTED = frozenset((errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS))
 
 
@@ -63,14 +65,8 @@ class RealDisk:
     def __init__(self) -> None:
         self._dsync = getattr(os, "RWF_DSYNC", 0)
 
-    def make_directory(self, path: str, mode: int = 0o700) -> None:
-        if os.path.isdir(path):
-            return
-        parent = os.path.dirname(os.path.abspath(path))
-        if not os.path.lexists(parent):
-            self.make_directory(parent, 0o777)
-        os.makedirs(path, mode, exist_ok=True)  # another process may be faster
-        self.sync_directory(parent)
+    def make_directory(self, path: str) -> None:
+        make_directory(path, strict=True)
 
     def list(self, directory: str) -> list[str]:
         return os.listdir(directory)
@@ -141,8 +137,4 @@ class RealDisk:
         os.unlink(path)
 
     def sync_directory(self, directory: str) -> None:
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_directory(directory, strict=True)

@@ -71,7 +71,7 @@ def test_directories_that_another_process_has_not_synced_yet_are_synced(disk: Di
 
 def test_a_put_fails_if_its_directory_cannot_be_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = LocalDir(tmp_path)
-    monkeypatch.setattr(directory_syncs, "_sync", lambda path: os.close(-1))
+    monkeypatch.setattr(directory_syncs, "sync_directory", lambda path, **_: os.close(-1))
     with pytest.raises(ObjectStoreError):
         store.put("a", [b"x"])
 
@@ -93,7 +93,7 @@ def test_threads_that_arrive_during_an_fsync_share_the_next(monkeypatch: pytest.
 
     turns = directory_syncs._Turns(Counting())  # noqa: SLF001
     monkeypatch.setattr(directory_syncs, "_Turns", lambda: turns)
-    monkeypatch.setattr(directory_syncs, "_sync", slow)
+    monkeypatch.setattr(directory_syncs, "sync_directory", slow)
     with ThreadPoolExecutor(9) as pool:
         first = pool.submit(syncs.sync, "d")
         wait_for(lambda: calls, "the first fsync")

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header
-from keelfs.raft.log.disk import RealDisk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -52,7 +52,7 @@ def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Call
             for _ in checked(file, str(draft)):
                 pass
         os.replace(draft, target)
-        RealDisk().sync_directory(str(target.parent))
+        sync_directory(target.parent)
     except OSError as error:
         raise ClientError(f"cannot write {target}: {error.strerror}") from error
     finally:

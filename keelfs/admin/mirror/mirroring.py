@@ -29,6 +29,7 @@ from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import mirror_store
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import command, say
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core import keys, machine
@@ -37,7 +38,6 @@ from keelfs.core.cluster import mirror
 from keelfs.core.volumes import keep_only
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.image.file import ImageHeader
-from keelfs.raft.log.disk import RealDisk
 
 #: Called with the received and the total number of bytes.
 Advance = Callable[[int, int], None]
@@ -172,7 +172,7 @@ def renew(
     aside = _free_name(data)
     os.rename(data, aside)
     os.rename(fresh, data)
-    RealDisk().sync_directory(os.fspath(data.parent))
+    sync_directory(data.parent, strict=True)
     if before:
         with _owner(source, connect) as owner:
             try:

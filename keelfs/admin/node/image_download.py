@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keelfs.admin.node.node_directory import open_image
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
 from keelfs.raft.image.file import FILE_MAX, ImageDamaged
-from keelfs.raft.log.disk import RealDisk
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ def download(
             raise ClientError(f"the state image ended after {got} of {size} bytes; try again")
         saved = inspect(draft)
         os.replace(draft, target)
-        RealDisk().sync_directory(str(target.parent))
+        sync_directory(target.parent)
         return saved
     except OSError as error:
         raise ClientError(f"cannot write {target}: {error.strerror}") from error

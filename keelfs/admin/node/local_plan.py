@@ -239,7 +239,7 @@ def running(made: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> dict[s
 
 def _write(directory: Path, name: str, text: str) -> None:
     try:
-        RealDisk().make_directory(os.fspath(directory))
+        make_directory(directory, strict=True)
         replace(RealDisk(), os.fspath(directory), name, text.encode())
     except OSError as error:
         raise ClientError(f"cannot write {directory / name}: {error.strerror}") from error

@@ -13,6 +13,7 @@ import typer
 from keelfs.admin_client import asked
 from keelfs.base.background import start_in_background
 from keelfs.base.console import command, say
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.connection import AdminOption, reaching, with_key
@@ -50,9 +51,7 @@ def create(
             draft.replace(path)
         else:
             _write(path, line)
-        directory = os.open(path.parent, os.O_RDONLY)
-        os.fsync(directory)
-        os.close(directory)
+        sync_directory(path.parent)
     except FileExistsError as error:
         raise ClientError(f"{file} exists; choose another name, or add a key with --add", exit_code=ExitCode.USAGE) from error
     except OSError as error:

@@ -14,6 +14,7 @@ import typer
 
 from keelfs.admin_client import admin
 from keelfs.base.console import emit_fields, emit_json, say, second_text
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
@@ -28,7 +29,6 @@ from keelfs.core.access.grant import Grant, Role
 from keelfs.dashboard.logins import TTL, sign_login
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.policy import Denied, covering_grant
-from keelfs.raft.log.disk import RealDisk
 from keelfs.tls.certificates import CertificateError, load_certificates, read_file
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 
@@ -179,6 +179,6 @@ def _replace(path: Path, text: str) -> None:
                 print(text, file=file, flush=True)
                 os.fsync(file.fileno())
             draft.replace(path)
-        RealDisk().sync_directory(os.fspath(path.parent))
+        sync_directory(path.parent)
     except OSError as error:
         raise ClientError(f"cannot write the token to {path}: {error.strerror}") from error

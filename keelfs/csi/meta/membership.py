@@ -14,11 +14,11 @@ from pathlib import Path
 from keelfs.admin.node import joining, node_directory
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TlsFiles
 from keelfs.csi.meta import addresses
-from keelfs.raft.log.disk import RealDisk
 
 
 def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
@@ -61,4 +61,4 @@ def _mark(path: Path, *, present: bool) -> None:
         path.touch()
     else:
         path.unlink()
-    RealDisk().sync_directory(str(path.parent))
+    sync_directory(path.parent, strict=True)
