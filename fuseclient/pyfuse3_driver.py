@@ -19,7 +19,6 @@ pyfuse3 identifies a file only by its handle, but Operations also needs the inod
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import inspect
 import stat
@@ -404,9 +403,11 @@ class Notifications:
             await asyncio.wrap_future(sent)
 
     async def cleared(self, inodes: Sequence[int]) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CACHED_S):  # a blocked name has expired by then
-                await self.settled()
+        settling = asyncio.create_task(self.settled())
+        try:
+            await asyncio.wait([settling], timeout=CACHED_S)  # a blocked name has expired by then
+        finally:
+            settling.cancel()
         for ino in inodes:
             await asyncio.shield(self.dropped(ino))
 

@@ -167,7 +167,7 @@ class KernelDriver:
         """Unmount, if a function for that was given, and end `serve`. Operations under way get `stop_grace_s` to finish."""
         if self._unmount is not None:
             try:
-                async with asyncio.timeout(self._options.stop_grace_s):
+                async with asyncio.timeout(self._options.stop_grace_s):  # noqa: TID251  # no operation runs this
                     await asyncio.to_thread(self._unmount)
             except TimeoutError:
                 log.warning("the unmount did not end within %s s", self._options.stop_grace_s)

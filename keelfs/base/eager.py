@@ -1,8 +1,17 @@
 """Starts coroutines at once, in the caller's stack frame. One that never waits needs no task and no turn of the event loop.
 
-Python has such tasks from 3.12 on. Here a coroutine gets its task only when it first waits. Until then it must not use
-`asyncio.current_task`, `asyncio.timeout` or `asyncio.TaskGroup`: they would find no task, or the caller's. `asyncio.wait` with
-a timeout works.
+A coroutine gets its task only when it first waits. Until then it must not use `asyncio.current_task`, `timeout`, `wait_for` or
+`TaskGroup`: they would find no task, or the caller's. `asyncio.wait` with a timeout works. tests/base/test_eager.py has ruff
+ban them wherever operations run.
+
+Python 3.12 has eager tasks, but they create a task for every call, and a request that the cache answers never waits.
+Microseconds a call, on Python 3.14 with uvloop:
+
+                    never waits   waits once
+    start               0.28          7.4
+    eager task          0.64          6.0
+
+`_asyncio_future_blocking` has a private name, but it is how asyncio recognizes the futures of other libraries.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class Membership:
     async def find(self, key: bytes, wait_s: float) -> Member | None:
         """The member with this key. Its entry may still be on its way here."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
+            async with asyncio.timeout(wait_s):  # noqa: TID251  # no operation runs this
                 while key not in self.members and not self.refusal:
                     await self._changed.wait()
         return self.members.get(key)

@@ -112,7 +112,7 @@ async def _open(
     """None: the node has closed a TLS connection without a word."""
     stream = None
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
             stream = await ClientStream.connect(address.host, address.port, tls)
             asked_s = lease_time()  # only now: a busy node lets a connection wait for longer than a lease lasts
             attached = await stream.attach(attach)

@@ -39,7 +39,7 @@ def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextMa
             return
         try:
             async with clients:
-                async with asyncio.timeout(_QUESTION_S):
+                async with asyncio.timeout(_QUESTION_S):  # noqa: TID251  # no operation runs this
                     question = json.loads(await reader.readline())
                 await _answer(statistics, question, reader, writer)
         except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, TimeoutError) as error:

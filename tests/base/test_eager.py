@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import contextlib
+import subprocess
+import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+import keelfs
 from keelfs.base import eager
+
+NEED_A_TASK = ("current_task", "timeout", "timeout_at", "wait_for", "TaskGroup")
+RUN_OPERATIONS = ("api", "base", "client", "fsspec", "fuseclient", "objects", "protocol")
 
 
 async def value_of(future: asyncio.Future[int]) -> int:
@@ -77,12 +84,31 @@ async def test_a_shielded_coroutine_outlives_its_caller() -> None:
         await ended.wait()
 
 
+def _uses_of_the_task(*folders: Path) -> list[str]:
+    """Runs ruff with a table of bans of its own: the one in pyproject.toml applies to all folders."""
+    bans = ", ".join(f'"asyncio.{name}".msg = "see keelfs/base/eager.py"' for name in NEED_A_TASK)
+    options = ["--isolated", "--no-cache", "--quiet", "--exit-zero", "--select=TID251", "--output-format=concise"]
+    table = f"--config=lint.flake8-tidy-imports.banned-api = {{{bans}}}"
+    command = [sys.executable, "-m", "ruff", "check", *options, table, *folders]
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+
+
 def test_operations_do_not_depend_on_their_task() -> None:
-    """The driver starts every operation without one. Use `asyncio.wait` for a timeout."""
-    package = Path(eager.__file__).parent
-    needs_task = re.compile(r"asyncio\.(timeout|timeout_at|current_task|TaskGroup)\(")
-    found = {path.relative_to(package).as_posix() for path in package.rglob("*.py") if needs_task.search(path.read_text())}
-    outside_operations = {"kernel/loop.py", "session/meta_stream.py", "statistics/endpoint.py", "pyfuse3_driver.py"}
-    outside_operations |= {"group/membership.py", "group/rights.py"}  # they serve other members, in the listener's tasks
-    outside_operations.add("group/digests.py")  # it asks in a task of its own, which readers share
-    assert found <= outside_operations
+    """A line that no operation reaches is exempt with `noqa: TID251` and the reason."""
+    top = Path(keelfs.__file__).parent
+    assert _uses_of_the_task(*((top / name).resolve(strict=True) for name in RUN_OPERATIONS)) == []
+
+
+def test_a_use_of_the_task_is_found_under_any_name(tmp_path: Path) -> None:
+    (tmp_path / "operation.py").write_text("import asyncio as aio\nfrom asyncio import wait_for\naio.timeout(1)\n")
+    assert len(_uses_of_the_task(tmp_path)) == 2
+
+
+async def test_a_direct_append_may_wait_for_pyfuse3s_notifications_before_it_has_a_task() -> None:
+    pytest.importorskip("pyfuse3")
+    from keelfs.fuseclient.pyfuse3_driver import Notifications
+
+    with contextlib.closing(Notifications(Mock())) as kernel:
+        started: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
+        asyncio.get_running_loop().call_soon(lambda: started.put_nowait(eager.start(kernel.cleared([1]))))
+        await (await asyncio.wait_for(started.get(), 10))
