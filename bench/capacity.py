@@ -18,13 +18,13 @@ from typing import Any
 import uvloop
 
 from bench.processes import memory_bytes
-from keelfs.admin.node.embedded import VOLUME, Embedded
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.local_plan import VOLUME
+from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import admin
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
-from keelfs.config.target import admin_address
 from keelfs.protos import meta_pb2 as pb
 
 IN_FLIGHT = 256
@@ -36,33 +36,30 @@ def measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Rows of name, value, unit and what is wanted."""
     home = options.home / "capacity"
     shutil.rmtree(home, ignore_errors=True)
-    with Embedded(home / "state", home / "mnt") as running:
-        running.directory.mkdir(parents=True)
-        running.mountpoint.mkdir()
-        running.start_server()
-        at = admin_address(VolumeUrl.parse(running.url).addresses[0])
-        with admin(at) as client:
+    with Supervisor(local_plan.plan(home / "state"), home / "mnt", print) as running:
+        running.start_servers()
+        with running.admin() as client:
             create_volume(client, VOLUME, {"store": f"file://{home}/objects"})
-        early, late, seconds = uvloop.run(_fill(running.url, options.files))
+        early, late, seconds = uvloop.run(_fill(running.plan.url, options.files))
         yield _row("create one at a time around the 1,000th file", early, "us, p50")
         yield _row("create one at a time around the last file", late, "us, p50")
         yield _row("the last create against the 1,000th", late / early, "times", "at most 1.3")
         yield _row(
             f"creating {options.files:,} files in one directory, {IN_FLIGHT} in flight", options.files / seconds, "creates/s"
         )
-        with admin(at) as client:
+        with running.admin() as client:
             client.checkpoint()
             status = client.status()
         yield _row("store bytes a file (inode and entry)", status.store_bytes / options.files, "bytes", "at most 250")
         server = running.pids()[0]
         yield _row("server memory without page cache", memory_bytes(server)[1] / MIB, "MiB", "at most 200")
-        running.stop_server()
+        running.stop()
         started = time.perf_counter()
-        running.start_server()
+        running.start_servers()
         yield _row(f"server start with {options.files:,} inodes", time.perf_counter() - started, "s", "under 10")
         running.start_mount()
         started = time.perf_counter()
-        with os.scandir(running.mountpoint / "many") as entries:
+        with os.scandir(home / "mnt" / "many") as entries:
             listed = sum(1 for entry in entries if entry.stat(follow_symlinks=False))
         yield _row(f"listing {listed:,} entries with attributes", listed / (time.perf_counter() - started), "entries/s")
         yield _row(

@@ -23,7 +23,7 @@ from bench.limits import percentiles
 from bench.nodes import LEADER
 from bench.processes import Usage
 from bench.programs import BenchError, run, spawn, stop, wait_until
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 
 KEY, VALUE_BYTES = b"bench", 128
 _PACKAGES = {"etcd": "etcd-server", "h2load": "nghttp2-client"}

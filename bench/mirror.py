@@ -30,7 +30,8 @@ from bench.load import Session, create
 from bench.nodes import OneNode, make_volume
 from bench.processes import cpu_s
 from bench.programs import BenchError, run
-from keelfs.admin.node.embedded import free_port_pair, stop_child
+from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.admin.node.processes import stop_child
 from keelfs.admin_client import AdminClient
 from keelfs.base.background import spawn
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.programs import BenchError
 from keelfs.admin.node import local_plan
-from keelfs.admin.node.cluster_up import LocalCluster
+from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -89,20 +89,20 @@ class OneNode:
 
 
 class ThreeNodes:
-    """What `keelfs cluster up 3` runs, on a fresh directory: three nodes on loopback, mutual TLS everywhere."""
+    """What `keelfs up --nodes 3` runs, on a fresh directory: three nodes on loopback, mutual TLS everywhere."""
 
     name = "keelfs3"
 
     def __init__(self, home: Path) -> None:
         self._home = home / "keelfs3"
-        self._cluster: LocalCluster | None = None
+        self._cluster: Supervisor | None = None
         self._plan: local_plan.LocalPlan | None = None
         self.tls: TlsFiles | None = None
 
     def start(self) -> None:
         try:
             self._plan = local_plan.plan(self._home, 3)
-            self._cluster = LocalCluster(self._plan, None, lambda line: print(line, file=sys.stderr))
+            self._cluster = Supervisor(self._plan, None, lambda line: print(line, file=sys.stderr))
             self._cluster.start()
         except ClientError as error:
             raise BenchError(str(error)) from error

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.programs import answers, run, spawn, stop, wait_until
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.tls.certificates import make_missing
 
 HERE = Path(__file__).resolve().parent.parent

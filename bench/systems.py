@@ -30,7 +30,9 @@ from typing import Final, NamedTuple
 from bench.nodes import ThreeNodes
 from bench.processes import with_descendants
 from bench.programs import BenchError, answers, run, spawn, stop, wait_until
-from keelfs.admin.node.embedded import Embedded, free_ports
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import asked
 from keelfs.config import own_certificates
@@ -178,11 +180,11 @@ class KeelFS(System):
 
     def _start_servers(self) -> str:
         """Returns the leader's address."""
-        embedded = Embedded(self.home, self.mount)
-        self._started.callback(embedded.stop)
-        embedded.start_server()
-        self._pids += embedded.pids()
-        return embedded.address
+        server = Supervisor(local_plan.plan(self.home), None, print)
+        self._started.callback(server.stop)
+        server.start_servers()
+        self._pids += server.pids()
+        return server.plan.authority
 
     def add_mount(self, name: str, *options: str) -> Path:
         """Mount the volume until the system stops."""

@@ -7,7 +7,8 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - fallocate, SEEK_DATA/SEEK_HOLE, O_TMPFILE and locks across mounts. RENAME flags are supported.
 - HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes.
 - Atomic O_TRUNC on open, the file handle in getattr, cached listings, INTERRUPT.
-- The caller of a request on an open file, and of getattr: `keelfs profile` and `keelfs log` show no process or user for them.
+- The caller of a request on an open file, and of getattr: `keelfs client profile` and `keelfs client log` show no process or
+  user for them.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
 
 A request costs about four times the CPU.

@@ -29,8 +29,7 @@ from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import cluster_view, state_comparison
 from keelfs.admin.node.cluster_view import Level
-from keelfs.admin.node.embedded import VOLUME
-from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -175,7 +174,7 @@ class Cluster:
         )
 
     def start(self) -> None:
-        """Found the cluster with its volume, as `keelfs cluster up` does, and mount it. Raises HarnessError, ClientError."""
+        """Found the cluster with its volume, as `keelfs up` does, and mount it. Raises HarnessError, ClientError."""
         make_certificates(self.plan.certs, self._places.values())
         for disk in self.disks.values():
             disk.make()

@@ -1,5 +1,5 @@
 """A member of a cache group that answers every read with zeros, in objects whose checksums and identity are right:
-`python -m jepsen.forger KIND cache ...` in the place of `keelfs cache ...`.
+`python -m jepsen.forger KIND cache ...` in the place of `keelfs client cache ...`.
 
 impostor   has a member's address, but not its private key
 liar       is a real member. Its objects are plain or encrypted with its own key, and come with their right hashes

@@ -1,4 +1,4 @@
-"""Makes a cluster of nodes that a harness or a test runs itself, as `keelfs cluster up` does with its own children."""
+"""Makes a cluster of nodes that a harness or a test runs itself, as `keelfs up` does with its own children."""
 
 from __future__ import annotations
 

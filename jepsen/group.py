@@ -1,4 +1,4 @@
-"""The cache group of a run. Its members are the mounts, and two processes of `keelfs cache` with a disk each.
+"""The cache group of a run. Its members are the mounts, and two processes of `keelfs client cache` with a disk each.
 
 Faults hit these two, so the programs on the mounts must not notice them.
 """
@@ -44,7 +44,7 @@ class Group:
         return ["--cache-group", _NAME, "--buffer-size", "16MiB", *(["--key-file", self.key_file] if self.key_file else [])]
 
     def _cache(self, host: str, module: Sequence[str] = KEELFS) -> Program:
-        return self._member(host, ["cache", self.url], module)
+        return self._member(host, ["client", "cache", self.url], module)
 
     def _member(self, host: str, words: Sequence[object], module: Sequence[str] = KEELFS) -> Program:
         options = ["--cache-group", _NAME, "--group-weight", 2, "--cache-dir", self.disks[host].place, "--cache-size", "256MiB"]
@@ -57,8 +57,8 @@ class Group:
         for disk in self.disks.values():
             disk.make()
         if self.key_file:
-            self.keelfs("key", "create", self.key_file)
-            self.keelfs("key", "enable", self.url, "--key-file", self.key_file)
+            self.keelfs("volume", "key", "create", self.key_file)
+            self.keelfs("volume", "key", "enable", self.url, "--key-file", self.key_file)
         start_all(self.members.values())
 
     def keelfs(self, *words: object) -> str:

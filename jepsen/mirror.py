@@ -9,8 +9,7 @@ from pathlib import Path
 
 from jepsen.network import Lab, run
 from jepsen.programs import Program
-from keelfs.admin.node.embedded import VOLUME
-from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.tls.certificates import make_node
 
 

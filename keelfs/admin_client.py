@@ -533,12 +533,12 @@ class AdminClient:
         if expired := tls.files.expired():
             return ClientError(f"no TLS connection to {node}: {expired}", exit_code=ExitCode.DENIED)
         if "certificate has expired" in details:
-            why = f"the certificate of {node} has expired; make a new one for the node with: keelfs certs renew"
+            why = f"the certificate of {node} has expired; make a new one for the node with: keelfs cluster certs renew"
             return ClientError(why, exit_code=ExitCode.DENIED)
         if "CERTIFICATE_VERIFY_FAILED" in details:
             return ClientError(f"the certificate of {node} was not signed by the CA in --tls-ca", exit_code=ExitCode.DENIED)
         if "Hostname Verification" in details:
-            why = f"the certificate of {node} was not made for that address (keelfs certs node --help)"
+            why = f"the certificate of {node} was not made for that address (keelfs cluster certs node --help)"
             return ClientError(why, exit_code=ExitCode.DENIED)
         if tls.files.cert is None:
             why = (

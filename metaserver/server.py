@@ -102,7 +102,7 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             advice = "remove it from the cluster, and add it again with an empty directory"
             return ServerError(f"this node must not continue: {error}; {advice}", ServerExitCode.CORRUPT)
         case StoreBusy():
-            end = f"stop it with: keelfs stop {shlex.quote(os.fspath(config.data_dir))}"
+            end = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"
             return ServerError(f"a server runs there already: {error}; {end}", ServerExitCode.DATA)
         case StoreError():
             return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)

@@ -36,7 +36,7 @@ from jepsen.founding import found_cluster, make_certificates
 from jepsen.programs import Program, start_all
 from keelfs.admin.node import cluster_view, local_plan, state_comparison
 from keelfs.admin.node.cluster_view import ClusterView, Level
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
@@ -254,12 +254,12 @@ class Cluster:
 
     def status(self) -> dict[str, Any]:
         """What `keelfs status --json` says."""
-        found: dict[str, Any] = json.loads(self.keelfs("status", self.address, "--json").stdout)
+        found: dict[str, Any] = json.loads(self.keelfs("status", self.address, "--json").stdout)["server"]
         return found
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""
-        found: str | None = json.loads(self.keelfs("info", path, "--json").stdout)["leased_to"]
+        found: str | None = json.loads(self.keelfs("file", "info", path, "--json").stdout)["leased_to"]
         return found
 
     def objects(self, pattern: str = "*") -> set[Path]:

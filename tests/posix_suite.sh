@@ -22,7 +22,7 @@ finish() {
   cd /
   case $nodes in
     1) keelfs umount "$work/mnt" ;;
-    3) keelfs cluster down "$work/keel" ;;
+    3) keelfs down "$work/keel" ;;
   esac >/dev/null 2>&1 || true
   umount -l "$work/mnt" 2>/dev/null || true
   rm -rf "$work"
@@ -30,7 +30,7 @@ finish() {
 trap finish EXIT
 case $nodes in
   1) keelfs up -d "$work/keel" "$work/mnt" ;;
-  3) keelfs cluster up -d 3 "$work/keel" --mount "$work/mnt" ;;
+  3) keelfs up -d --nodes 3 "$work/keel" "$work/mnt" ;;
   local) ;;
   *) echo "posix_suite: 1 or 3 nodes, or local, not $nodes" >&2; exit 2 ;;
 esac

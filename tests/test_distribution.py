@@ -71,7 +71,7 @@ def test_the_command_line_loads_without_extras(tmp_path: Path) -> None:
     [
         ("gateway", "gateway s3 keel://127.0.0.1:1/main"),
         ("gateway", "gateway webdav keel://127.0.0.1:1/main"),
-        ("dashboard", "dashboard 127.0.0.1:1"),
+        ("dashboard", "cluster dashboard 127.0.0.1:1"),
         ("dashboard", "server --data meta --dashboard"),
         ("dashboard", "up keel mnt --dashboard"),
     ],

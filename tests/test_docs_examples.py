@@ -40,7 +40,7 @@ for directory in /etc/keelfs /etc/prometheus /var/lib/keelfs /var/cache/keelfs /
 done
 cp /etc/fstab "$HOME/.fstab" 2>/dev/null || touch "$HOME/.fstab"
 mount --bind "$HOME/.fstab" /etc/fstab
-cp -a "$(realpath /sbin)" "$HOME/.sbin"  # keelfs install-mount-helper writes there
+cp -a "$(realpath /sbin)" "$HOME/.sbin"  # keelfs client install-mount-helper writes there
 rm -f "$HOME/.sbin/mount.keelfs"
 mount --bind "$HOME/.sbin" "$(realpath /sbin)"
 """

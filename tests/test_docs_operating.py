@@ -180,7 +180,7 @@ def documented(title: str, table: int = 0) -> list[str]:
 
 
 def test_the_json_of_status() -> None:
-    facts = status.describe(admin_pb2.StatusReply(sessions=[admin_pb2.SessionStatus()], term=3))
+    facts = status.describe_server(admin_pb2.StatusReply(sessions=[admin_pb2.SessionStatus()], term=3))
     assert sorted(documented("### keelfs status --json")) == sorted(facts)
     assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["sessions"][0])
     assert facts["term"] == 3
@@ -190,8 +190,8 @@ def test_the_json_of_a_cluster() -> None:
     cluster = FakeCluster.of("n1")
     view = cluster_view.look([admin_of("n1")], cluster.connect)
     facts = state.describe(view, cluster_view.judge(view))
-    assert sorted(documented("### keelfs cluster status --json")) == sorted(facts)
-    assert sorted(documented("### keelfs cluster status --json", 1)) == sorted(facts["nodes"][0])
+    assert sorted(documented("### keelfs status --json")) == sorted(facts)
+    assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["nodes"][0])
     members = FakeNode(cluster, "n1").members().members
     facts = verify.describe(state_comparison.compare(members, 1, 1.0, cluster.connect))
     assert sorted(documented("### keelfs cluster verify --json")) == sorted(facts)
@@ -203,8 +203,8 @@ def test_the_json_of_an_image(tmp_path: Path) -> None:
     header = ImageHeader(member.incarnation, 7, 3, initial(member), bytes(16), "test", 0)
     write(RealDisk(), str(tmp_path / "f"), header, [b"state"])
     facts = snapshot.describe(tmp_path / "f")
-    assert sorted(documented("### keelfs cluster snapshot show --json")) == sorted(facts)
-    row = next(row for row in tables(section("### keelfs cluster snapshot show --json"))[0] if row[0] == "`members`")
+    assert sorted(documented("### keelfs cluster image show --json")) == sorted(facts)
+    row = next(row for row in tables(section("### keelfs cluster image show --json"))[0] if row[0] == "`members`")
     assert codes(row[2]) == list(facts["members"][0])
 
 
@@ -212,7 +212,7 @@ def test_the_json_of_certificates(tmp_path: Path, capsys: pytest.CaptureFixture[
     make_ca(tmp_path)
     certs.show(tmp_path / "ca.crt", as_json=True)
     [facts] = json.loads(capsys.readouterr().out)
-    assert sorted(documented("### keelfs certs show --json")) == sorted(facts)
+    assert sorted(documented("### keelfs cluster certs show --json")) == sorted(facts)
 
 
 def test_the_files_of_a_data_directory(tmp_path: Path) -> None:
@@ -226,14 +226,14 @@ def test_the_files_of_a_data_directory(tmp_path: Path) -> None:
 def test_the_json_of_a_profile_and_a_log() -> None:
     one = Operation(1, "read", "ok", 1.0, 0.0, 0.0, 1, "cat", 0, "/f", "", 1)
     facts = requests.describe(Batch([one], span_ns=(0, 1)), list(requests.By), 1)
-    assert documented("### keelfs profile --json") == list(facts)
-    assert documented("### keelfs profile --json", 1) == list(facts["total"])
-    assert documented("### keelfs log --json") == list(requests.as_object(one))
+    assert documented("### keelfs client profile --json") == list(facts)
+    assert documented("### keelfs client profile --json", 1) == list(facts["total"])
+    assert documented("### keelfs client log --json") == list(requests.as_object(one))
 
 
 def test_the_json_of_a_clone() -> None:
     facts = clone.describe("a", "b", Cloned(7, 1), 0.5)
-    assert sorted(documented("### keelfs clone --json")) == sorted(facts)
+    assert sorted(documented("### keelfs file clone --json")) == sorted(facts)
 
 
 def test_the_json_of_a_volume() -> None:
@@ -248,8 +248,8 @@ def test_the_json_of_an_inode() -> None:
     reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR_BYTES))
     reply.chunks.add().extents.add()
     facts = info.describe(reply)
-    assert sorted(documented("### keelfs info --json")) == sorted(facts)
-    last = tables(section("### keelfs info --json"))[0][-1]
+    assert sorted(documented("### keelfs file info --json")) == sorted(facts)
+    last = tables(section("### keelfs file info --json"))[0][-1]
     chunk = facts["chunks"][0]
     assert codes(last[2]) == [*chunk, *chunk["extents"][0]]
 
@@ -261,7 +261,7 @@ def test_the_json_of_quotas_and_summaries() -> None:
     assert codes(row[2]) == list(quota.describe(found)["limits"])
     assert documented("### keelfs quota check --json") == list(Recount(1, 0, ()).describe())
     tree = summary.describe(admin_pb2.SummaryReply(nodes=[admin_pb2.SummaryNode(type=4)]))
-    assert documented("### keelfs summary --json") == list(tree)
+    assert documented("### keelfs file summary --json") == list(tree)
 
 
 def test_the_json_of_garbage_and_compaction() -> None:
@@ -275,11 +275,11 @@ def test_the_json_of_garbage_and_compaction() -> None:
 
 
 def test_the_json_of_the_benchmark() -> None:
-    assert documented("### keelfs bench --json") == list(Row._fields)
+    assert documented("### keelfs client bench --json") == list(Row._fields)
 
 
 def test_the_json_of_the_changelog() -> None:
-    assert sorted(documented("### keelfs changelog stat --json")) == sorted(changelog.describe(changelog_pb2.StatReply()))
+    assert sorted(documented("### keelfs watch --range --json")) == sorted(changelog.describe(changelog_pb2.StatReply()))
     text = (Path(__file__).resolve().parent.parent / "docs" / "reference/changelog.md").read_text()
     rows = tables(text.split("\n## One change\n", 1)[1])[0]
     assert [key for row in rows for key in codes(row[0])] == list(Change.of(changelog_pb2.Change()).as_json())

@@ -77,7 +77,7 @@ def checkpoint(site: Site) -> Iterator[Figure]:
 def encrypted(site: Site) -> Iterator[Figure]:
     """Behind the link both volumes wait for it. So they are also compared on the store's host, where the CPUs are the limit."""
     size, key = site.settings.size(_ENCODED_MIB), site.fresh("key")
-    site.keelfs(STORE, "key", "create", key)
+    site.keelfs(STORE, "volume", "key", "create", key)
     volumes = {"encrypted": [f"--key-file={key}"], "plain": []}
     for volume, options in volumes.items():
         site.format(volume, *options)

@@ -21,7 +21,7 @@ from unittest import mock
 
 from bench.programs import BenchError, run, wait_until
 from keelfs.admin.node import local_plan
-from keelfs.admin.node.cluster_up import LocalCluster
+from keelfs.admin.node.supervisor import Supervisor
 from keelfs.cli.main import main
 from keelfs.metaserver.server import Server
 
@@ -73,9 +73,9 @@ class Leader:
 @contextlib.contextmanager
 def leading(home: Path) -> Iterator[Leader]:
     """A new cluster of one node in `home`. Raises BenchError, ClientError."""
-    plan = local_plan.plan(home, 1)
+    plan = local_plan.make_cluster(home, 1)
     with contextlib.ExitStack() as founding:
-        cluster = LocalCluster(plan, None, lambda _: None)
+        cluster = Supervisor(plan, None, lambda _: None)
         founding.callback(cluster.stop)
         cluster.start()
     context, node = multiprocessing.get_context("spawn"), plan.nodes[0]

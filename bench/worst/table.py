@@ -344,7 +344,7 @@ def _repair(w: Inputs) -> Iterator[None]:
 
 def _load(w: Inputs) -> Iterator[None]:
     yield
-    w.leader.keelfs("backup", "restore", w.store, w.leader.url("restored"), "--volume", VOLUME)
+    w.leader.keelfs("volume", "backup", "restore", w.store, w.leader.url("restored"), "--volume", VOLUME)
 
 
 def _destroy(w: Inputs) -> Iterator[None]:

@@ -104,8 +104,8 @@ def old_key(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     group, host = _group(cluster), rng.choice(HOSTS)
     assert group.key_file is not None
     group.mount_with_key(host, Path(shutil.copy(group.key_file, group.home / "old.key")))
-    group.keelfs("key", "create", "--add", group.key_file)
-    said = group.keelfs("key", "rotate", group.url, "--reencrypt", "--key-file", group.key_file)
+    group.keelfs("volume", "key", "create", "--add", group.key_file)
+    said = group.keelfs("volume", "key", "rotate", group.url, "--reencrypt", "--key-file", group.key_file)
     for log in re.findall(r"\(log (\S+)\)", said):  # it is outside the run's folder
         Path(log).unlink(missing_ok=True)
     before = group.blocks(host)

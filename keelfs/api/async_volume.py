@@ -421,7 +421,7 @@ class AsyncVolume:
 
     @on_loop
     async def clone(self, src: AnyPath, dst: AnyPath) -> None:
-        """Copy a file or a tree without copying its data, as `keelfs clone` does. `dst` must not exist."""
+        """Copy a file or a tree without copying its data, as `keelfs file clone` does. `dst` must not exist."""
 
         async def clone(attr: Attr) -> None:
             place = await paths.free(dst, directory=is_directory(attr))

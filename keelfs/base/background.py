@@ -101,13 +101,13 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | N
     raise ClientError(reason, exit_code=code or ExitCode.FAILURE)
 
 
-def start_in_background(arguments: Sequence[str], log: Path) -> int:
+def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, str] | None = None) -> int:
     """Start the same command without its background flag; returns the process ID."""
     try:
         log.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise ClientError(f"cannot create {log.parent}: {error.strerror}") from error
     kept = [argument for argument in arguments if argument not in _FLAGS]
-    child = spawn(kept, log)
+    child = spawn(kept, log, env)
     child.returncode = 0  # it lives on by itself; keeps Popen's destructor from warning
     return child.pid

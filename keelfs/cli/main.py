@@ -12,7 +12,7 @@ import errno
 import gc
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 from importlib import import_module
 from typing import Annotated, Final
 
@@ -22,109 +22,49 @@ from keelfs import __version__
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.command_list import CommandList
+from keelfs.cli.command import Command, CommandList
+from keelfs.cli.command_table import COMMANDS, SECTIONS, Lists
 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
-#: Each command's function in keelfs/commands, in the order of `keelfs --help`; `app` is a group of commands.
-COMMANDS: Final = {
-    "up": "up.up",
-    "server": "server.server",
-    "format": "volume.format_volume",
-    "mount": "mount.mount",
-    "umount": "mount.umount",
-    "upgrade": "mount.upgrade",
-    "cache": "cache.cache",
-    "stop": "up.stop",
-    "top": "observe.top.top",
-    "status": "status.status",
-    "profile": "observe.requests.profile",
-    "log": "observe.requests.log",
-    "info": "info.info",
-    "dump": "dump.dump",
-    "load": "dump.load",
-    "summary": "summary.summary",
-    "compact": "compact.compact",
-    "warmup": "warmup.warmup",
-    "import": "transfer.import_objects",
-    "export": "transfer.export_files",
-    "doctor": "observe.doctor.doctor",
-    "gc": "gc.gc",
-    "fsck": "fsck.fsck",
-    "rmr": "trash.rmr",
-    "restore": "trash.restore",
-    "clone": "clone.clone",
-    "watch": "changelog.watch",
-    "dashboard": "observe.dashboard.dashboard",
-    "bench": "bench.bench",
-    "demo": "demo.demo",
-    "version": "version.version",
-    "install-mount-helper": "mount.install_mount_helper",
-    "volume": "volume.app",
-    "backup": "backup.app",
-    "quota": "quota.app",
-    "key": "key.app",
-    "token": "token.app",
-    "certs": "certs.app",
-    "grant": "grant.app",
-    "cluster": "cluster.app",
-    "changelog": "changelog.app",
-    "mirror": "mirror.app",
-    "gateway": "gateway.app",
-    "csi": "csi.app",
-}
-#: Commands that ask no server, or find it without the options that say how to reach one.
-_LOCAL: Final = frozenset(
-    (
-        "up",
-        "server",
-        "umount",
-        "upgrade",
-        "stop",
-        "bench",
-        "demo",
-        "version",
-        "install-mount-helper",
-        "profile",
-        "log",
-        "warmup",
-    )
-)
-#: Commands that need only the client port, and so accept a token.
-_WITH_TOKEN: Final = frozenset(("mount", "cache", "clone", "compact", "restore", "import", "export", "doctor"))
-#: Commands that accept the key of an encrypted volume.
-_WITH_KEY: Final = frozenset(("format", "mount", "compact", "import", "export", "fsck"))
-#: Commands that are of a class of their own.
-_CLASSES: Final = {"fsck": "FsckCommand"}
+
+class _CommandList(CommandList):
+    order = tuple(COMMANDS)
 
 
-def make_app(names: Iterable[str] = COMMANDS) -> typer.Typer:
-    """The command line with these commands."""
-    app = typer.Typer(
+def make_app(words: Sequence[str] = ()) -> typer.Typer:
+    """The command line, with only those commands that a line of these words can mean."""
+    root = typer.Typer(
         name="keelfs",
-        cls=CommandList,
+        cls=_CommandList,
         help="A POSIX file system for clusters: replicated metadata, data in object storage.",
+        epilog="Try it: keelfs up ./keel ./mnt",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # help texts are plain: [/subdir] is no markup
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    app.callback()(_options)  # without it a command that is alone would have no name
-    for name in names:
-        where, _, what = COMMANDS[name].rpartition(".")
-        module = import_module(f"keelfs.cli.commands.{where}")
-        command = getattr(module, what)
-        if what == "app":
-            app.add_typer(command, name=name, cls=CommandList)
-        elif name in _LOCAL:
-            app.command(name)(command)
-        else:
-            from keelfs.cli.commands.connection import reaching, with_key, with_token
-
-            command = with_key(command) if name in _WITH_KEY else command
-            kind = getattr(module, _CLASSES[name]) if name in _CLASSES else None
-            app.command(name, cls=kind)(reaching(with_token(command) if name in _WITH_TOKEN else command))
-    return app
+    root.callback()(_options)  # without it a command that is alone would have no name
+    asked: list[str] = []
+    for word in words:
+        if " ".join((*asked, word)) not in COMMANDS:
+            break
+        asked += word.split()
+    groups = {"": root}
+    for heading, rows in SECTIONS.items():
+        for name, row in rows.items():
+            if any(one != other for one, other in zip(asked, name.split(), strict=False)):
+                continue
+            above, _, last = name.rpartition(" ")
+            panel = None if above else heading
+            if isinstance(row, Lists):
+                groups[name] = typer.Typer(cls=_CommandList, help=row.help, hidden=row.hidden, no_args_is_help=True)
+                groups[above].add_typer(groups[name], name=last, rich_help_panel=panel)
+            else:
+                module, _, function = f"keelfs.cli.commands.{row.function}".rpartition(".")
+                kind = type("Command", (Command,), {"setting_options": row.setting_options, "usage_code": row.usage_code})
+                groups[above].command(last, cls=kind, rich_help_panel=panel)(getattr(import_module(module), function))
+    return root
 
 
 def _show_version(wanted: bool) -> None:
@@ -146,11 +86,11 @@ def _drop_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _load(names: Iterable[str]) -> typer.Typer:
+def _load(words: Sequence[str]) -> typer.Typer:
     """Like `make_app`. Searching the imported modules for cycles, and again at the exit, would slow a short command down."""
     gc.disable()
     try:
-        return make_app(names)
+        return make_app(words)
     finally:
         gc.freeze()
         gc.enable()
@@ -159,10 +99,9 @@ def _load(names: Iterable[str]) -> typer.Typer:
 
 def main() -> None:
     """Run the command line; exits the process."""
-    asked = [word for word in sys.argv[1:2] if word in COMMANDS]
     try:
         try:
-            _load(asked or COMMANDS)()
+            _load(sys.argv[1:])()
         finally:
             if sys.stdout is not None:  # it was closed by the caller
                 sys.stdout.flush()  # here, where a failure gets its message

@@ -1,4 +1,4 @@
-"""`keelfs cache`: a member of a cache group without a mount. It needs neither FUSE nor the volume's key."""
+"""`keelfs client cache`: a member of a cache group without a mount. It needs neither FUSE nor the volume's key."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CacheConfig:
-    """The arguments of `keelfs cache`."""
+    """The arguments of `keelfs client cache`."""
 
     url: VolumeUrl
     group: GroupSettings

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import ValidationError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
@@ -22,11 +22,14 @@ from keelfs.config import own_certificates
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from keelfs.client.volume_url import Address
 
 TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
+
+#: The settings that the command's options give, by name. "token" is the token itself, from --token-fd.
+_overrides: Final[dict[str, Any]] = {}
 
 
 def config_file() -> Path | None:
@@ -83,7 +86,7 @@ class Settings(BaseSettings):
         """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a
         server on this machine has left for its user, else what the file names. Raises ClientError when the parts do not fit."""
         given = TlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
-        if any(os.environ.get(f"KEELFS_{name}") for name in ("TLS_CA", "TLS_CERT", "TLS_KEY")):
+        if any(name in _overrides or os.environ.get(f"KEELFS_{name.upper()}") for name in ("tls_ca", "tls_cert", "tls_key")):
             return given
         return own_certificates.remembered(map(str, servers)) or given
 
@@ -97,14 +100,20 @@ class Settings(BaseSettings):
     def token(self) -> TokenSource | None:
         """The token for the client port, if there is one. Raises ClientError, also for an empty variable: a failed
         `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more rights."""
-        if TOKEN_VARIABLE in os.environ:
+        if "token" in _overrides:
+            return TokenSource(_overrides["token"])
+        if TOKEN_VARIABLE in os.environ and "token_file" not in _overrides:
             return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE))
         return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
+
+    def has_token(self) -> bool:
+        """Whether one is given. Reads no file."""
+        return bool(self.token_file) or "token" in _overrides or TOKEN_VARIABLE in os.environ
 
     def key_source(self) -> KeySource | None:
         """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file. Raises
         ClientError for an empty setting: an unset shell variable must not create a plain volume."""
-        if KEY_VARIABLE in os.environ:
+        if KEY_VARIABLE in os.environ and "key_file" not in _overrides:
             source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]))
         elif self.key_file or self.key_command:
             source = KeySource(self.key_file and os.path.abspath(self.key_file), self.key_command)
@@ -140,9 +149,28 @@ def settings() -> Settings:
             exit_code=ExitCode.USAGE,
         )
     try:
-        return Settings()
+        return Settings(**{name: value for name, value in _overrides.items() if name != "token"})
     except ValidationError as error:
         wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
         raise ClientError(f"the configuration is wrong ({path or 'environment'}): {wrong}", exit_code=ExitCode.USAGE) from error
     except ValueError as error:  # tomllib.TOMLDecodeError
         raise ClientError(f"{path} is not valid TOML: {error}", exit_code=ExitCode.USAGE) from error
+
+
+def override(values: Mapping[str, Any]) -> None:
+    """Let a command's options take priority over the environment and the file, in this process."""
+    _overrides.clear()
+    _overrides.update(values)
+    settings.cache_clear()
+
+
+def overriding_options() -> list[str]:
+    """The same options, for the command line of a child. A token is not among them: see `token_environment`."""
+    given = {f"--{name.replace('_', '-')}": value for name, value in _overrides.items() if value and name != "token"}
+    return [option if value is True else f"{option}={value}" for option, value in given.items()]
+
+
+def token_environment() -> dict[str, str]:
+    """Variables that hand the token of --token-fd to a child. The descriptor is used up, and other users can read a command
+    line, but not an environment."""
+    return {TOKEN_VARIABLE: _overrides["token"]} if "token" in _overrides else {}

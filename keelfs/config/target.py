@@ -22,7 +22,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mount_lines, unescape
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord
-from keelfs.config.settings import TOKEN_VARIABLE, Settings, settings
+from keelfs.config.settings import Settings, settings
 
 FS_TYPE = "fuse.keelfs"
 IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
@@ -88,8 +88,7 @@ def settings_for(target: str) -> Settings:
         files = MountRecord(mount.mountpoint).credentials()
     except ClientError:  # this user has no runtime directory, and so no mounts
         return site
-    has_token = site.token_file or TOKEN_VARIABLE in os.environ
-    names = ("tls_ca",) if has_token else ("tls_ca", "tls_cert", "tls_key", "token_file")
+    names = ("tls_ca",) if site.has_token() else ("tls_ca", "tls_cert", "tls_key", "token_file")
     return site.model_copy(update={name: getattr(site, name) or files.get(name, "") for name in names})
 
 

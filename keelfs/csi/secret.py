@@ -90,7 +90,9 @@ class Secret:
     def require_key(self, encryption: Encryption | None) -> None:
         """Raises ClientError unless a mount can start with this Secret on a volume with this setting."""
         if encryption is None and self.volume_keys:
-            raise _wrong(f"has a {VOLUME_KEY}, but the volume is not encrypted; use another Secret, or run `keelfs key enable`")
+            raise _wrong(
+                f"has a {VOLUME_KEY}, but the volume is not encrypted; use another Secret, or run `keelfs volume key enable`"
+            )
         if encryption is not None and encryption.key_id not in map(key_id, self.volume_keys):
             raise _wrong(f"lacks the encrypted volume's key, whose ID is {encryption.key_id}; add it to {VOLUME_KEY} as a line")
 
@@ -103,7 +105,7 @@ class Secret:
             chain = x509.load_pem_x509_certificates(self.cert.encode())
             name = principals(alternative_names(chain[0])[1])[0].name
         except Exception:  # the errors of the X.509 parser have no common base
-            raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs certs client`") from None
+            raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs cluster certs client`") from None
         limit = Grant(name, Role.MOUNT, volume, path.encode(), mode=Mode.READ_ONLY if read_only else Mode.READ_WRITE)
         try:
             return tokens.create(limit, label, now_s, ttl_s, chain, self.key.encode())

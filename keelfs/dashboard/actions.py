@@ -56,7 +56,9 @@ def _set_quota(client: AdminClient, query: Fields, form: Fields) -> str:
 def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
     volume = query.text("volume")
     if client.recent_trash(volume, b"", ()).inodes > RESTORE_INODES_MAX:
-        raise ClientError(f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs restore`")
+        raise ClientError(
+            f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs trash restore`"
+        )
     view = TrashView(WholeTrash(client, volume))
     inside: defaultdict[int, list[Removed]] = defaultdict(list)
     for item in view.items:
@@ -70,7 +72,7 @@ def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
     if failed := [one for one in outcomes if one.errno]:
         raise ClientError(
             f"{len(failed)} of {len(outcomes)} were not restored, such as {os.fsdecode(failed[0].path)}: "
-            f"{os.strerror(failed[0].errno)}. `keelfs restore --to` restores into another directory"
+            f"{os.strerror(failed[0].errno)}. `keelfs trash restore --to` restores into another directory"
         )
     return f"{counted(len(outcomes), 'file or directory is', 'files and directories are')} restored."
 

@@ -47,7 +47,7 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
     advice = _remedy(view)
     if not advice:  # the problem's own text ends with it
         first, *rest = re.split(r"; |\. ", first, maxsplit=1)
-        advice = "".join(sentence(part) for part in rest) or "See `keelfs cluster status` and the logs of the nodes."
+        advice = "".join(sentence(part) for part in rest) or "See `keelfs status` and the logs of the nodes."
     if verdict.level is Level.DOWN:
         return Health(Level.DOWN.value, f"The cluster is down, because {first}.", advice, tuple(further))
     at_risk = not verdict.may_lose and view.together < len(view.voters)

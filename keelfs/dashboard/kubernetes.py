@@ -24,7 +24,7 @@ _QUOTAS_S: Final = 3.0  # the page must also work while the servers are away
 async def kubernetes(visit: Visit) -> dict[str, Any]:
     observer, query = visit.kubernetes, visit.query
     if observer is None:
-        raise ClientError("this page needs `keelfs dashboard --kubernetes`", exit_code=ExitCode.NO_VOLUME)
+        raise ClientError("this page needs `keelfs cluster dashboard --kubernetes`", exit_code=ExitCode.NO_VOLUME)
     if not visit.has([Role.OPERATOR]):
         why = "this page shows the pods of all namespaces, so it needs the role operator"
         raise ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)

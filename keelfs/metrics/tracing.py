@@ -1,7 +1,7 @@
 """Exports a mount's slow operations as OpenTelemetry traces. Imported only with `--trace-slow`.
 
-A span is made after its operation has ended, from the same samples that `keelfs log` shows. A thread of the SDK sends the spans
-from a bounded queue, so the mount never waits for the collector.
+A span is made after its operation has ended, from the same samples that `keelfs client log` shows. A thread of the SDK sends
+the spans from a bounded queue, so the mount never waits for the collector.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ class KeySource:
                     f"line {number} of {self} is not a key; a key is 32 bytes, as 64 hex digits or in base64{hint}"
                 )
         if not keys:
-            raise KeyUnusable(f"{self} holds no key; create one with `keelfs key create`")
+            raise KeyUnusable(f"{self} holds no key; create one with `keelfs volume key create`")
         return keys
 
     def _of_file(self) -> bytes:

@@ -56,7 +56,7 @@ def reissue(directory: Path, *, days: int = certificates.LEAF_DAYS) -> list[Path
             os.replace(directory / _NEW_KEY, directory / f"{CA_NAME}.key")
             os.fsync(opened)
         if old is None or old == load_ca(directory)[0]:
-            raise CertificateError(f"{directory}: there is no new CA; begin with: keelfs certs add-ca {directory}")
+            raise CertificateError(f"{directory}: there is no new CA; begin with: keelfs cluster certs add-ca {directory}")
         return [certificates.renew(path, days=days) for path in _issued(directory, old)]
 
 
@@ -66,7 +66,9 @@ def drop_ca(directory: Path) -> str | None:
         signer, old = load_ca(directory)[0], _old(directory)
         if old is not None:
             if old == signer or _issued(directory, old):
-                raise CertificateError(f"{directory}: the old CA is still in use; first run: keelfs certs reissue {directory}")
+                raise CertificateError(
+                    f"{directory}: the old CA is still in use; first run: keelfs cluster certs reissue {directory}"
+                )
             _write(directory / _TRUSTED, [one for one in load_certificates(directory / _TRUSTED) if one != old])
         (directory / _OLD).unlink(missing_ok=True)
         return common_name(old.subject) if old is not None else None

@@ -7,7 +7,7 @@ from typing import Final
 
 WARN_BEFORE_S: Final = 7 * 86400
 REMIND_S: Final = 6 * 3600
-ADVICE: Final = "renew it with `keelfs certs renew`, or replace the CA with `keelfs certs add-ca`"
+ADVICE: Final = "renew it with `keelfs cluster certs renew`, or replace the CA with `keelfs cluster certs add-ca`"
 
 
 def is_near(expires_s: int, now_s: float) -> bool:

@@ -136,7 +136,9 @@ def renew(path: Path, *, days: int = LEAF_DAYS, clock: Callable[[], float] = tim
     directory. Running processes read the files again. Raises CertificateError."""
     old, directory = describe(path), path.parent
     if old.kind not in ("node", "client"):
-        raise CertificateError(f"{path}: it is not the certificate of a node or client; replace a CA with: keelfs certs add-ca")
+        raise CertificateError(
+            f"{path}: it is not the certificate of a node or client; replace a CA with: keelfs cluster certs add-ca"
+        )
     load_ca(directory)  # its errors name the user's directory, not the temporary one
     with tempfile.TemporaryDirectory(prefix=".renewed-", dir=directory) as made:
         draft = Path(made)
@@ -367,7 +369,7 @@ def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateK
     """The CA that signs: the one in ca.crt whose key is ca.key. Raises CertificateError."""
     path, key_path = directory / f"{CA_NAME}.crt", directory / f"{CA_NAME}.key"
     if not path.exists():
-        raise CertificateError(f"{path}: there is no CA; make one with: keelfs certs init {directory}")
+        raise CertificateError(f"{path}: there is no CA; make one with: keelfs cluster certs init {directory}")
     if not key_path.exists():
         raise CertificateError(f"{key_path}: the CA's key is not here; run this command in the directory where it is kept")
     key = load_key(key_path)
@@ -406,8 +408,8 @@ def _make_directory(directory: Path) -> None:
 def _instead(name: str) -> str:
     """The advice when files of that name exist. A cluster whose CA is replaced refuses all its old certificates."""
     if name == CA_NAME:
-        return "add certificates of the same CA with 'keelfs certs node' and 'keelfs certs client', or name another directory"
-    return "replace it with 'keelfs certs renew', or choose another name"
+        return "add certificates of the same CA with 'keelfs cluster certs node|client', or name another directory"
+    return "replace it with 'keelfs cluster certs renew', or choose another name"
 
 
 def _require_absent(directory: Path, name: str) -> None:

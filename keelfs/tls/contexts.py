@@ -55,7 +55,7 @@ class TlsFiles:
 
     @classmethod
     def of(cls, directory: str | os.PathLike[str], name: str) -> TlsFiles:
-        """As `keelfs certs` lays them out."""
+        """As `keelfs cluster certs` lays them out."""
         base = Path(directory)
         return cls(os.fspath(base / f"{CA_NAME}.crt"), os.fspath(base / f"{name}.crt"), os.fspath(base / f"{name}.key"))
 
@@ -285,7 +285,7 @@ def _check_files(files: TlsFiles, clock: Callable[[], float]) -> None:
 def _check_validity(path: str, certificate: Certificate, now: datetime.datetime) -> None:
     if now > certificate.not_valid_after_utc:
         when = f"{certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
-        raise CertificateError(f"{path}: the certificate expired on {when}; make a new one with: keelfs certs renew")
+        raise CertificateError(f"{path}: the certificate expired on {when}; make a new one with: keelfs cluster certs renew")
     if now < certificate.not_valid_before_utc:
         raise CertificateError(
             f"{path}: not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; is the clock right?"

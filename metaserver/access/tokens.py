@@ -137,7 +137,9 @@ def _sign(kind: _Kind, own: dict[str, Any], now_s: float, ttl_s: int, chain: Seq
     try:
         return jwt.encode(claims, key_pem, ALGORITHM, header)
     except (jwt.PyJWTError, ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise Denied("only a P-256 key can sign a token; `keelfs certs client` creates a certificate with one") from error
+        raise Denied(
+            "only a P-256 key can sign a token; `keelfs cluster certs client` creates a certificate with one"
+        ) from error
 
 
 def _open(kind: _Kind, text: str) -> _Opened:

@@ -127,7 +127,7 @@ MOUNT_RULES: Final[tuple[Rule[Seen], ...]] = (
         lambda it: it.moment.longest_wait_ms / 1000,
         10,
         "has left a program waiting for {value:.0f} s",
-        "Run `keelfs profile` on its machine, and read the mount's log.",
+        "Run `keelfs client profile` on its machine, and read the mount's log.",
     ),
     Rule(
         "recall-slow",
@@ -141,7 +141,7 @@ MOUNT_RULES: Final[tuple[Rule[Seen], ...]] = (
         lambda it: it.recent.per_s(it.recent.cpu_s),
         _BUSY,
         "is limited by its CPU: it uses {value:.0%} of a core",
-        "Find the busy program with `keelfs profile`, or spread the work over several mounts.",
+        "Find the busy program with `keelfs client profile`, or spread the work over several mounts.",
     ),
     Rule(
         "other-version",

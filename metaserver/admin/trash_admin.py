@@ -1,6 +1,6 @@
 """Administration of the trash and of whole trees: remove a tree, list removed files, restore them.
 
-The caller of RemoveTree names the user, so that `keelfs rmr` can do no more than
+The caller of RemoveTree names the user, so that `keelfs file remove` can do no more than
 that user may. Files are restored by plain renames; the caller decides which ones and in which order.
 """
 

@@ -192,7 +192,7 @@ class CacheInterest:
         # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
         if others and not result.again and not self._is_leased(item, result):
             touch(self, others, item.op, result)
-        seq = item.seq or (next(self._own_seqs) if self._moved else 0)  # `keelfs rmr` has none
+        seq = item.seq or (next(self._own_seqs) if self._moved else 0)  # `keelfs file remove` has none
         if self._notified:
             if author is not None:
                 self._notified.discard(author)  # of what its operation has changed in the trash

@@ -76,7 +76,7 @@ groups:
           summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} cannot be reached."
           runbook: docs/operations/runbook/node-down.md
 
-      # The same limit as that of `keelfs cluster health`.
+      # The same limit as that of `keelfs status --check`.
       - alert: KeelFSReplicaBehind
         expr: |
           max by (cluster, node) (

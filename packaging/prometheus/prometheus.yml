@@ -1,7 +1,7 @@
 # An example configuration of Prometheus for KeelFS (docs/operations/monitor.md). The alerts and the board rely on the job name
 # `keelfs`, and on two labels of each node:
 #   cluster   a name of your choice. A mirror is a cluster of its own
-#   node      the node's name, as `keelfs cluster status` shows it
+#   node      the node's name, as `keelfs status` shows it
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

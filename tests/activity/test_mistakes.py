@@ -22,7 +22,7 @@ def test_a_missing_role_is_a_refusal_and_no_outage(cluster, tmp_path):
     cert = make_client(certs, "mistaken")
     cluster.keelfs("grant", "add", "mistaken", cluster.url)
     team = ("--tls-ca", certs / "ca.crt", "--tls-cert", cert, "--tls-key", cert.with_suffix(".key"))
-    for words in (("top",), ("cluster", "health"), ("cluster", "status")):
+    for words in (("top",), ("status", "--check"), ("status",)):
         done = keelfs(*words, cluster.address, *team, check=False)
         assert done.returncode == ExitCode.DENIED, done.stderr
         assert done.stderr.startswith("keelfs: this needs the role admin or operator")
@@ -49,12 +49,12 @@ def test_doctor_does_not_advise_to_run_doctor():
 
 def test_profile_and_log_send_a_url_to_top():
     for name in ("profile", "log"):
-        done = keelfs(name, "keel://127.0.0.1/main", check=False)
+        done = keelfs("client", name, "keel://127.0.0.1/main", check=False)
         assert (done.returncode, "keelfs top" in done.stderr) == (2, True), done.stderr
 
 
 def test_an_empty_profile_shows_the_unit_of_its_threshold(cluster):
-    assert " s or more matches" in keelfs("profile", cluster.mountpoint, "--slower-than", 1000).stdout
+    assert " s or more matches" in keelfs("client", "profile", cluster.mountpoint, "--slower-than", 1000).stdout
 
 
 def test_a_token_expires_at_a_whole_second(cluster, tmp_path):

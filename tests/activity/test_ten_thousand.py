@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from bench.sessions.reports import host_of
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.protos import activity_pb2, meta_pb2
@@ -80,7 +80,7 @@ def test_ten_thousand_sessions(home: Path) -> None:
                 "scrape": lambda: scrape_at(metrics),
                 "status call": admin.status,
                 "keelfs status": lambda: cluster.keelfs("status", cluster.address),
-                "keelfs cluster health": lambda: cluster.keelfs("cluster", "health", cluster.address),
+                "keelfs status --check": lambda: cluster.keelfs("status", "--check", cluster.address),
                 "keelfs top --once": lambda: cluster.keelfs("top", cluster.address, "--once"),
             }
             stalls = {}

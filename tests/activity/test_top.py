@@ -19,7 +19,7 @@ import pytest
 
 from bench.sessions.reports import host_of
 from keelfs.admin.node import cluster_view
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.top import readings, screen
 from keelfs.dashboard import pages

@@ -109,7 +109,7 @@ def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, mo
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     with strict_s3() as s3, Cluster(home, store=place(s3)) as cluster:
-        cluster.keelfs("key", "create", key := home / "key")
+        cluster.keelfs("volume", "key", "create", key := home / "key")
         cluster.start("--key-file", key, "--data-access", "presigned")
         top = cluster.mount("mnt", "--key-file", key, "--cache-group", "g")
         for name, value in NO_KEYS.items():

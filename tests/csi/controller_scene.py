@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import grpc
 
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.client.attr import Attr, AttrFields
 from keelfs.csi import names
 from keelfs.csi.controller.service import Controller

@@ -175,7 +175,7 @@ def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_on
         with (scene.use(given=given) / "log").open("w+b", buffering=0) as log:
             log.write(b"a")
             os.fsync(log.fileno())
-            with_keys("key", "rotate", url, keys=f"{new}\n{old}")
+            with_keys("volume", "key", "rotate", url, keys=f"{new}\n{old}")
             scene.write("secret.json", scene.secret | {VOLUME_KEY: new})
             scene.kill_pods()
             log.write(b"b")

@@ -59,7 +59,7 @@ class Scene:
 
     def add_mirror(self) -> Cluster:
         """A running mirror, with the CA of the cluster."""
-        keelfs("certs", "node", "far", "--dir", self.certs, "--host", "127.0.0.1")
+        keelfs("cluster", "certs", "node", "far", "--dir", self.certs, "--host", "127.0.0.1")
         self.cluster.keelfs("grant", "add", "node:far", self.cluster.address, "--role", "mirror")
         (home := self.cluster.home / "mirror").mkdir()
         mirror = self.stack.enter_context(Cluster(home))

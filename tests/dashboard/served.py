@@ -1,4 +1,4 @@
-"""A running `keelfs dashboard`, and visitors without a browser."""
+"""A running `keelfs cluster dashboard`, and visitors without a browser."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Served(NamedTuple):
 
 @contextlib.contextmanager
 def dashboard(log: Path, *arguments: object, listen: str = "127.0.0.1:0", kubeconfig: Path | None = None) -> Iterator[Served]:
-    process = Process(["dashboard", "--listen", listen, *arguments], log)
+    process = Process(["cluster", "dashboard", "--listen", listen, *arguments], log)
     for name in ("JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"):
         process.env.pop(name, None)
     process.env["KUBECONFIG"] = str(kubeconfig)

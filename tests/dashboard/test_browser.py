@@ -283,7 +283,7 @@ def test_hostile_names_are_only_text(admin, scene):
     os.makedirs(top + b"/inner")
     os.mkdir(top + b"/" + HOSTILE)
     os.rmdir(top + b"/" + HOSTILE)
-    scene.cluster.keelfs("summary", scene.cluster.url)  # waits for the mount's changes
+    scene.cluster.keelfs("file", "summary", scene.cluster.url)  # waits for the mount's changes
     admin.open("/space?volume=test&path=builds")
     with admin.page.expect_navigation():
         admin.row("Entries by size", HOSTILE_SHOWN).get_by_role("link").click()

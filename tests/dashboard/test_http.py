@@ -156,7 +156,7 @@ def test_a_revocation_ends_a_login(served, cluster):
 
 def test_actions_need_the_option_the_login_the_role_and_the_form_key(admin, cluster, on_admin_port):
     path = f"/quota?volume={VOLUME}"
-    assert "keelfs dashboard --allow-actions" in admin.post(path, {"key": admin.form_key(), "inodes": "1M"}).text
+    assert "keelfs cluster dashboard --allow-actions" in admin.post(path, {"key": admin.form_key(), "inodes": "1M"}).text
     looks = on_admin_port().log_in(token_of(CERTS, "admin"))
     assert "keelfs token login --allow-actions" in looks.post(path, {"key": looks.form_key(), "inodes": "1M"}).text
     cluster.keelfs("grant", "add", "dash-ops", cluster.address, "--role", "operator")
@@ -167,7 +167,7 @@ def test_actions_need_the_option_the_login_the_role_and_the_form_key(admin, clus
     with cluster.admin() as client:
         assert not list(client.quotas(VOLUME))
     assert "allows any size and 1,000,000 inodes" in acts.post(path, {"key": acts.form_key(), "inodes": "1M"}).text
-    assert "as admin/dashboard" in cluster.keelfs("changelog", "cat", cluster.address).stdout.splitlines()[-1]
+    assert "as admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
 
 
 def test_odd_parameters_are_no_defects(admin):
@@ -213,8 +213,11 @@ def children(pid):
 
 
 def test_a_dashboard_refuses_to_start_unsafely(cluster):
-    assert "need HTTPS" in keelfs("dashboard", cluster.address, "--listen", "0.0.0.0:0", check=False).stderr
-    assert "role admin or operator" in keelfs("dashboard", cluster.address, *options_of(CERTS, "dash-none"), check=False).stderr
+    assert "need HTTPS" in keelfs("cluster", "dashboard", cluster.address, "--listen", "0.0.0.0:0", check=False).stderr
+    assert (
+        "role admin or operator"
+        in keelfs("cluster", "dashboard", cluster.address, *options_of(CERTS, "dash-none"), check=False).stderr
+    )
 
 
 def test_https_on_a_port_of_its_own(cluster):

@@ -49,7 +49,7 @@ def source_of(*keys: bytes) -> KeySource:
 def changed(
     settings: dict[str, Any], keys: list[bytes], next_slice: int = 0, names: ObjectNames | None = None
 ) -> dict[str, Any]:
-    """The settings after `keelfs key`. With `next_slice`, a data key is added."""
+    """The settings after `keelfs volume key`. With `next_slice`, a data key is added."""
     old = VolumeSettings.parse(json.dumps(settings)).encryption or Encryption()
     new = old.rotated(keys, "", (names or ObjectNames("v", uuid=settings["uuid"])) if next_slice else None)
     return settings | encoding.changed(settings, {"encryption": new.describe()}, next_slice)

@@ -29,7 +29,7 @@ VAULT = "vault=2.0.1"
 @pytest.fixture
 def key_file(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """All processes of the test get it."""
-    keelfs("key", "create", home / "key")
+    keelfs("volume", "key", "create", home / "key")
     monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     return home / "key"
 
@@ -65,8 +65,8 @@ def test_leaders_die_while_programs_write_and_the_keys_change(home: Path, key_fi
             for _ in range(3):
                 goes_on()
                 leader = cluster.leader()
-                keelfs("key", "create", "--add", key_file)
-                said = cluster.keelfs("key", "rotate", cluster.url, "--reencrypt").stderr
+                keelfs("volume", "key", "create", "--add", key_file)
+                said = cluster.keelfs("volume", "key", "rotate", cluster.url, "--reencrypt").stderr
                 cluster.kill(leader)
                 goes_on()
                 wait_for(lambda said=said: not Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd").exists())  # type: ignore[misc]
@@ -146,15 +146,15 @@ def vault(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str
 def test_the_key_comes_from_vault(home: Path, vault: Callable[[str], str]) -> None:
     """The commands of docs/guides/encrypt-a-volume.md, and a key that Vault's transit engine has wrapped."""
     key = ("--key-command", "vault kv get -field=key secret/keelfs/demo")
-    keelfs("key", "create", home / "volume.key")
+    keelfs("volume", "key", "create", home / "volume.key")
     vault("vault kv put secret/keelfs/demo key=@volume.key")
     with Cluster(home) as cluster:
         cluster.start(*key)
         top = cluster.mount("running", *key)
         (top / "old").write_bytes(marked(1000))
-        keelfs("key", "create", "--add", home / "volume.key")
+        keelfs("volume", "key", "create", "--add", home / "volume.key")
         vault("vault kv put secret/keelfs/demo key=@volume.key")
-        cluster.keelfs("key", "rotate", cluster.url, "--reencrypt", *key)
+        cluster.keelfs("volume", "key", "rotate", cluster.url, "--reencrypt", *key)
         wait_for(lambda: compacted(cluster, "copied_bytes", "--reencrypt", "--dry-run", *key) == 0, every_s=0.5)
         (top / "new").write_bytes(marked(2000))  # the mount asks Vault again
 
@@ -162,7 +162,7 @@ def test_the_key_comes_from_vault(home: Path, vault: Callable[[str], str]) -> No
         vault("vault write -f -field=plaintext transit/datakey/plaintext/keelfs > new.key")
         vault("vault write -field=ciphertext transit/encrypt/keelfs plaintext=@new.key > wrapped")
         unwrap = f"vault write -field=plaintext transit/decrypt/keelfs ciphertext=@{home}/wrapped"
-        cluster.keelfs("key", "rotate", cluster.url, "--key-command", f"{unwrap}; echo; {key[1]}")
+        cluster.keelfs("volume", "key", "rotate", cluster.url, "--key-command", f"{unwrap}; echo; {key[1]}")
         assert contents(cluster.mount("transit", "--key-command", unwrap)) == {"old": marked(1000), "new": marked(2000)}
 
         vault("vault operator seal")

@@ -60,7 +60,7 @@ def server(module_home: Path) -> Iterator[Cluster]:
 
 def new_key(server: Cluster, name: str) -> tuple[str, Path]:
     """The options for a new key file."""
-    server.keelfs("key", "create", server.home / f"{name}.key")
+    server.keelfs("volume", "key", "create", server.home / f"{name}.key")
     return "--key-file", server.home / f"{name}.key"
 
 
@@ -91,8 +91,8 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     assert all(path.read_bytes() == data for path, data in files.items())
     in_journal = any_has(held.state, MARKER)  # a dropped record keeps its bytes
     held.end()
-    server.keelfs("dump", url, home / f"{name}.dump")
-    server.keelfs("backup", "run", url)
+    server.keelfs("volume", "dump", url, home / f"{name}.dump")
+    server.keelfs("volume", "backup", "run", url)
     with contextlib.closing(open_store(store)) as opened:
         objects = {one.key: opened.get(one.key) for one in opened.list("") if name in one.key}
     dump = (home / f"{name}.dump").read_bytes()
@@ -179,7 +179,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     files = {f"d/{size}": marked(size) for size in (100, 20_000, 30_000, MIB)}
     for name, data in files.items():
         (top / name).write_bytes(data)
-    server.keelfs("clone", top / "d", top / "clone")
+    server.keelfs("file", "clone", top / "d", top / "clone")
     files |= {name.replace("d/", "clone/"): data for name, data in files.items()}
     (top / "trashed").write_bytes(marked(40_000))
     (top / "trashed").unlink()
@@ -194,7 +194,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
         return done.stderr
 
     wait_for(lambda: not server.status()["sessions"], "the sessions to end")
-    server.keelfs("key", "enable", url, *key)
+    server.keelfs("volume", "key", "enable", url, *key)
     assert "the volume is encrypted" in refusal()
     server.mount("later", *key, url=url)
     (top / "new").write_bytes(files.setdefault("new", marked(50_000)))
@@ -202,19 +202,19 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     assert MIB < left() < 2 * MIB  # the clone still shares its data
     wait_for(lambda: not server.status()["slices_doomed"], "the plain objects to be deleted")
     assert not any_has(store, MARKER)
-    server.keelfs("dump", url, server.home / "later.dump")
+    server.keelfs("volume", "dump", url, server.home / "later.dump")
     assert MARKER not in unpacked((server.home / "later.dump").read_bytes())
 
     old, objects = key[1].read_text(), set(store.rglob("*_*_*"))
-    server.keelfs("key", "create", "--add", key[1])
-    server.keelfs("key", "rotate", url, *key)
+    server.keelfs("volume", "key", "create", "--add", key[1])
+    server.keelfs("volume", "key", "rotate", url, *key)
     assert (left(), set(store.rglob("*_*_*"))) == (0, objects)
     assert settings_of(server, "later")["encryption"]["data_keys"][0]["wrapped"] not in server.log("n1")
     assert "wrong key" in refusal("--key-command", f"echo {old}")
 
     server.keelfs("volume", "set", url, "--compression", "zstd")
-    server.keelfs("key", "create", "--add", key[1])
-    said = server.keelfs("key", "rotate", url, "--reencrypt", *key).stderr
+    server.keelfs("volume", "key", "create", "--add", key[1])
+    said = server.keelfs("volume", "key", "rotate", url, "--reencrypt", *key).stderr
     process = Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd")
     wait_for(lambda: not process.exists(), "the data to be rewritten")
     (top / "text").write_bytes(files.setdefault("text", b"text" * 50_000))
@@ -223,8 +223,8 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     assert {name: (top / name).read_bytes() for name in files} == files
     server.unmount("later")
 
-    server.keelfs("dump", url, server.home / "rotated.dump")
-    server.keelfs("load", server.home / "rotated.dump", server.url_of("loaded"))
+    server.keelfs("volume", "dump", url, server.home / "rotated.dump")
+    server.keelfs("volume", "load", server.home / "rotated.dump", server.url_of("loaded"))
     loaded = server.mount("loaded", "--key-command", f"head -1 {key[1]}", url=server.url_of("loaded"))
     (loaded / "more").write_bytes(files.setdefault("more", marked(60_000)))
     assert {name: (loaded / name).read_bytes() for name in files} == files
@@ -239,7 +239,7 @@ def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> 
     url, key, group = server.url_of("shared"), new_key(server, "shared"), ("--cache-group", "all")
     server.keelfs("format", url, "--store", server.store, "--compression", "zstd", *key)
     cache, data = server.home / "member.cache", marked(MIB) + bytes(MIB) + marked(MIB)
-    member = Process(["cache", url, *group, "--cache-dir", cache], server.home / "member.log")
+    member = Process(["client", "cache", url, *group, "--cache-dir", cache], server.home / "member.log")
     member.start()
     try:
         options = (*key, *group, "--group-weight", 0, "--cache-size", 0)

@@ -111,7 +111,7 @@ FAR_TIMES = [2**62 * 10**9 + 123456789, -(2**62) * 10**9 - 1, (2**63 - 1) * 10**
 
 @pytest.mark.parametrize("far_ns", FAR_TIMES)
 def test_any_time_of_64_bit_seconds_is_kept(cluster: Cluster, here: Path, far_ns: int) -> None:
-    """Set by path, and through a file with unstored writes, as cp -p does; another mount and `keelfs info` show it."""
+    """Set by path, and through a file with unstored writes, as cp -p does; another mount and `keelfs file info` show it."""
     file, directory, link, written = (here / name for name in ("f", "d", "l", "written"))
     file.touch()
     directory.mkdir()
@@ -131,7 +131,7 @@ def test_any_time_of_64_bit_seconds_is_kept(cluster: Cluster, here: Path, far_ns
                 assert (found.st_atime_ns, found.st_mtime_ns) == (far_ns, far_ns), seen
     finally:
         cluster.unmount("second")
-    assert json.loads(keelfs("info", "--json", file).stdout)["mtime_ns"] == far_ns
-    assert keelfs("info", file).returncode == 0
+    assert json.loads(keelfs("file", "info", "--json", file).stdout)["mtime_ns"] == far_ns
+    assert keelfs("file", "info", file).returncode == 0
     written.write_bytes(b"again")
     assert abs(written.stat().st_mtime - time.time()) < 3600

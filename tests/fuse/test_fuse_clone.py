@@ -1,4 +1,4 @@
-"""`keelfs clone` on a mount: what a user sees, with the bytes compared."""
+"""`keelfs file clone` on a mount: what a user sees, with the bytes compared."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_tree_is_cloned_with_all_it_has_and_both_live_on(cluster: Cluster, her
     subprocess.run(["sync", here], check=True)  # small files are stored in the background
     before = facts(here / "src")
     objects = cluster.objects()
-    told = json.loads(keelfs("clone", here / "src", here / "copy", "--json").stdout)
+    told = json.loads(keelfs("file", "clone", here / "src", here / "copy", "--json").stdout)
     assert (told["ino"], told["inodes"]) == (os.stat(here / "copy").st_ino, 11)
     assert facts(here / "copy") == before
     assert cluster.objects() == objects
@@ -86,11 +86,11 @@ def test_by_url_and_what_is_refused(cluster: Cluster, here: Path) -> None:
     (here / "src").mkdir()
     (here / "src/f").write_bytes(b"x" * 10_000)
     below = f"{cluster.url}/{here.name}"
-    keelfs("clone", f"{below}/src/f", f"{below}/f")
+    keelfs("file", "clone", f"{below}/src/f", f"{below}/f")
     assert (here / "f").read_bytes() == b"x" * 10_000
 
     def refusal(source: object, target: object, **how: object) -> tuple[int, str]:
-        done = keelfs("clone", source, target, check=False, **how)
+        done = keelfs("file", "clone", source, target, check=False, **how)
         assert "Traceback" not in done.stderr
         return done.returncode, done.stderr
 

@@ -82,8 +82,8 @@ def test_open_files_follow_the_setting_also_at_a_mirror(cluster: Cluster) -> Non
 
 
 def test_a_dump_keeps_the_setting(cluster: Cluster, home: Path) -> None:
-    cluster.keelfs("dump", new_volume(cluster, "dumped", "sync"), home / "dump")
-    cluster.keelfs("load", home / "dump", cluster.url_of("loaded"))
+    cluster.keelfs("volume", "dump", new_volume(cluster, "dumped", "sync"), home / "dump")
+    cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
     assert durability_of(cluster.url_of("loaded")) == "sync"
 
 
@@ -93,7 +93,7 @@ def test_up_sets_and_changes_the_setting(home: Path) -> None:
         try:
             assert durability_of(home / "mnt") == durability
         finally:
-            keelfs("stop", home / "data")
+            keelfs("down", home / "data")
 
 
 @pytest.mark.parametrize("value", ["always", None, []])

@@ -156,14 +156,14 @@ def test_commands_use_the_credentials_of_the_mount(cluster: Cluster, monkeypatch
     make_client(certs, "speech")
     flags = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "speech.crt", "--tls-key", certs / "speech.key")
     top = cluster.mount("speech", *flags, url=team.url)
-    assert "/speech/old" in said(0, "info", top / "old")
-    assert "only the total" in said(0, "summary", top)
-    said(0, "clone", top / "old", top / "new")
-    assert "must cover both" in said(12, "clone", top / "old", cluster.mountpoint / "new")
+    assert "/speech/old" in said(0, "file", "info", top / "old")
+    assert "only the total" in said(0, "file", "summary", top)
+    said(0, "file", "clone", top / "old", top / "new")
+    assert "must cover both" in said(12, "file", "clone", top / "old", cluster.mountpoint / "new")
     job = team.mount("2")
     assert "speech/token" in said(0, "token", "show", team.token)
     assert "Tokens do not work" in said(12, "quota", "list", job)
-    assert said(11, "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
+    assert said(11, "file", "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
     with monkeypatch.context() as revoked:
         revoked.chdir(top.parent)
         revoked.setattr(os.path, "lexists", lambda _: False)
@@ -230,7 +230,7 @@ def test_programs_and_removed_files_in_a_subdirectory(cluster: Cluster, terms: t
     git = "git --git-dir=.git -c user.name=a -c user.email=a@example.org"
     shell(f"mkdir w; cd w; tar -cC {os.path.dirname(json.__file__)} . | tar -xo; git init -q; {git} add .", top)
     shell(f"{git} commit -qm one; {git} gc -q; {git} fsck", top / "w")
-    keelfs("clone", top / "w", top / "cloned", "--token-file", team.token)
+    keelfs("file", "clone", top / "w", top / "cloned", "--token-file", team.token)
     keelfs("compact", top / "w", "--dry-run", "--token-file", team.token)
     with (top / "w/removed").open("w+b", 0) as removed, open(os.open(top, os.O_RDWR | os.O_TMPFILE), "r+b", 0) as unnamed:
         shell("rm -r w; sync .", top)

@@ -31,7 +31,7 @@ def leasing(module_home: Path) -> Iterator[Cluster]:
 
 
 def info(path: Path, cluster: Cluster) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(cluster.keelfs("info", path, "--json").stdout)
+    found: dict[str, Any] = json.loads(cluster.keelfs("file", "info", path, "--json").stdout)
     return found
 
 

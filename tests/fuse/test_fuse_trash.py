@@ -59,12 +59,12 @@ def test_a_whole_tree_comes_back_as_it_was(mounts: tuple[Path, Path]) -> None:
         assert os.fstat(still_open.fileno()).st_nlink in (0, 1)  # 1 when the trash has it
         assert len(still_open.read()) == 6 * 7000
     assert "project" not in os.listdir(two)
-    listed = json.loads(keelfs("restore", one, "--json").stdout)
+    listed = json.loads(keelfs("trash", "list", one, "--json").stdout)
     assert {item["path"] for item in listed} >= {"project", "project/src/f1", "project/src/deep/" + "n" * 255}
-    keelfs("restore", two, "project")
+    keelfs("trash", "restore", two, "project")
     assert facts(top) == before
     assert facts(two / "project").keys() == {name.replace(str(one), str(two), 1) for name in before}
-    assert json.loads(keelfs("restore", one / "project", "--json").stdout) == []
+    assert json.loads(keelfs("trash", "list", one / "project", "--json").stdout) == []
     for number, mount in enumerate(mounts):
         (mount / "project" / "src" / f"new{number}").write_text("it is a directory like any other")
 
@@ -77,7 +77,7 @@ def test_a_restored_directory_works_again_for_a_program_inside_it(mounts: tuple[
     held = os.open(top, os.O_RDONLY)
     try:
         shutil.rmtree(top)
-        keelfs("restore", mounts[0], "stood-in")
+        keelfs("trash", "restore", mounts[0], "stood-in")
         assert os.listdir(top) == ["f"]
         (top / "new").write_text("y")
     finally:
@@ -143,11 +143,11 @@ def test_a_name_that_is_taken_again_is_left_alone(mounts: tuple[Path, Path]) -> 
     (one / "notes").unlink()
     (one / "notes").write_text("new")
     (one / "elsewhere").mkdir()
-    done = keelfs("restore", one, "notes", check=False)
+    done = keelfs("trash", "restore", one, "notes", check=False)
     assert done.returncode == 1
     assert "the name is in use" in done.stderr
     assert "--to" in done.stderr
-    keelfs("restore", one, "notes", "--to", one / "elsewhere")
+    keelfs("trash", "restore", one, "notes", "--to", one / "elsewhere")
     assert [(one / name).read_text() for name in ("notes", "elsewhere/notes")] == ["new", "old"]
 
 
@@ -158,16 +158,16 @@ def test_one_command_removes_a_tree_and_open_files_stay_readable(mounts: tuple[P
         (one / "big" / "sub" / str(number)).write_text("data")
     kept = facts(one / "big")
     assert len(os.listdir(two / "big" / "sub")) == 50
-    answer = json.loads(keelfs("rmr", one / "big", "--json").stdout)
+    answer = json.loads(keelfs("file", "remove", one / "big", "--json").stdout)
     assert answer == {"path": "big", "files": 50, "directories": 2, "bytes": 50 * 4096, "in_trash": True}
     wait_for(lambda: not (two / "big").exists(), "the other mount to hear of it")
-    keelfs("restore", one, "big")
+    keelfs("trash", "restore", one, "big")
     assert facts(one / "big") == kept
     with (two / "big" / "sub" / "7").open("r+") as still_open:
-        keelfs("rmr", one / "big", "--skip-trash", "--wait")
+        keelfs("file", "remove", one / "big", "--skip-trash", "--wait")
         assert still_open.read() == "data"
         still_open.write("more")
         still_open.flush()
         os.fsync(still_open.fileno())
     assert not (one / "big").exists()
-    assert "big" not in {item["path"] for item in json.loads(keelfs("restore", one, "--json").stdout)}
+    assert "big" not in {item["path"] for item in json.loads(keelfs("trash", "list", one, "--json").stdout)}

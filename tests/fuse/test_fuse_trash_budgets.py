@@ -84,10 +84,10 @@ def test_removing_a_tree_frees_the_quotas_of_its_owners(cluster: Cluster) -> Non
     for path in ("tree/sub", "tree/sub/hers"):
         os.chown(top / path, ALICE.uid, ALICE.gid)
     keelfs("quota", "set", top, "--uid", ALICE.uid, "--bytes", "1MiB")
-    keelfs("rmr", top / "tree")
+    keelfs("file", "remove", top / "tree")
     held = told("quota", "get", top, "--uid", ALICE.uid)
     assert (held["inodes_used"], held["trash"]["bytes_used"]) == (0, MIB)
-    keelfs("restore", top, "tree")
+    keelfs("trash", "restore", top, "tree")
     assert (top / "tree/sub/hers").stat().st_nlink == 1
 
 
@@ -106,9 +106,9 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
         make_client(certs, name)
         env["KEELFS_TLS_CA"] = f"{certs}/ca.crt"
         env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
-    listed = json.loads(keelfs("restore", top, "--json", env=env).stdout)
+    listed = json.loads(keelfs("trash", "list", top, "--json", env=env).stdout)
     assert {one["path"] for one in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
-    keelfs("restore", f"{team.url}/a/b", ".", *(("--token-file", team.token) if name == "token" else ()), env=env)
+    keelfs("trash", "restore", f"{team.url}/a/b", ".", *(("--token-file", team.token) if name == "token" else ()), env=env)
     assert (top / "a/b/c/f").read_text() == "mine"
 
 

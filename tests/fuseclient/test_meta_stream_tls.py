@@ -225,7 +225,7 @@ def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
     make_client(tmp_path, "c1", days=10, clock=lambda: long_ago)
     files = TlsFiles(tmp_path / "ca.crt", tmp_path / "c1.crt", tmp_path / "c1.key")
     assert files.expired().startswith(f"{files.cert} (this client's certificate) expired on ")
-    assert files.expired().endswith("keelfs certs renew")
+    assert files.expired().endswith("keelfs cluster certs renew")
     renew(tmp_path / "c1.crt")
     assert files.expired() == ""
 

@@ -22,7 +22,7 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.config import own_certificates
 from tests.cluster import Cluster, Process
 
@@ -56,7 +56,7 @@ class Keys:
 
     def grant(self, name: str, directory: str, *options: object, **settings: object) -> None:
         """A key with a certificate and a grant of its own."""
-        self.cluster.keelfs("certs", "client", name, "--dir", self.certs)
+        self.cluster.keelfs("cluster", "certs", "client", name, "--dir", self.certs)
         self.cluster.keelfs("grant", "add", name, f"{self.cluster.url}/{directory}", *options)
         self.add(name, directory=directory, tls_cert=self.certs / f"{name}.crt", tls_key=self.certs / f"{name}.key", **settings)
 

@@ -1,4 +1,4 @@
-"""Real mounts and `keelfs cache` in one group, with members that are killed, frozen, damaged and full."""
+"""Real mounts and `keelfs client cache` in one group, with members that are killed, frozen, damaged and full."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ READER = (*GROUP, "--cache-size", "0", "--buffer-size", "4MiB")  # keeps hardly 
 
 @contextlib.contextmanager
 def cache(cluster: Cluster, name: str, *options: object) -> Iterator[Process]:
-    words = ["cache", cluster.url, *GROUP, "--cache-dir", cluster.home / f"{name}.cache", *options]
+    words = ["client", "cache", cluster.url, *GROUP, "--cache-dir", cluster.home / f"{name}.cache", *options]
     process = Process(words, cluster.home / f"{name}.log", env=cluster.env)
     process.start()
     try:
@@ -45,7 +45,7 @@ def cache(cluster: Cluster, name: str, *options: object) -> Iterator[Process]:
 def members(cluster: Cluster) -> list[int]:
     """The size of each member's group."""
     leader = cluster.place(cluster.leader()).listen if cluster.founded else cluster.address  # only it knows the sessions
-    sessions = json.loads(cluster.keelfs("status", leader, "--json").stdout)["sessions"]
+    sessions = json.loads(cluster.keelfs("status", leader, "--json").stdout)["server"]["sessions"]
     return [one["cache_group_members"] for one in sessions if one["cache_group"] == "g"]
 
 
@@ -133,8 +133,8 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path, 
         cluster.unmount("writer")
         assert copied_bytes() >= len(files["pieces"])
         assert copied_bytes("--digests") == len(files["old"])
-        cluster.keelfs("dump", cluster.url, home / "dump")
-        cluster.keelfs("load", home / "dump", cluster.url_of("loaded"))
+        cluster.keelfs("volume", "dump", cluster.url, home / "dump")
+        cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
 
         reader = cluster.mount("reader", *GROUP, *PATIENT, "--no-prefetch", url=cluster.url_of("loaded"))
         assert {name: (reader / name).read_bytes() for name in files} == files

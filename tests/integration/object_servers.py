@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Protocol, Self
 import boto3
 from botocore.config import Config
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:

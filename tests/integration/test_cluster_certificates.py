@@ -22,7 +22,7 @@ import pytest
 
 from keelfs import changes
 from keelfs.admin.node import local_plan
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from keelfs.protos.framing import MAGIC, framed
 from keelfs.tls.certificates import describe
@@ -49,7 +49,7 @@ def scrape(address: str) -> dict[str, float]:
 
 
 def health(cluster: Cluster) -> Any:
-    return json.loads(cluster.keelfs("cluster", "health", cluster.address, "--json", check=False).stdout)
+    return json.loads(cluster.keelfs("status", "--check", cluster.address, "--json", check=False).stdout)
 
 
 def connect(address: str, files: TlsFiles) -> ssl.SSLSocket:
@@ -107,13 +107,13 @@ def exchanging(here: Path, there: Path) -> Iterator[None]:
 
 def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
     certs = cluster.plan.certs
-    cluster.keelfs("certs", "add-ca", ca)
+    cluster.keelfs("cluster", "certs", "add-ca", ca)
     copy(ca, certs, "ca.crt")
     stolen = shutil.copytree(certs, cluster.home / "stolen")
     assert [one["trusted_by"] for one in health(cluster)["cas"][:2]] == [list(cluster.nodes)] * 2
     writer.more(20)
 
-    cluster.keelfs("certs", "reissue", ca)
+    cluster.keelfs("cluster", "certs", "reissue", ca)
     copy(ca, certs, "n?.*", "admin.*", "ann.*")
     wanted = [([], 0), (list(cluster.nodes), 2)]
     wait_for(lambda: [(one["nodes"], one["sessions"]) for one in health(cluster)["cas"]] == wanted, "all use the new CA")
@@ -122,7 +122,7 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
     ports = [address for node in cluster.plan.nodes for address in (node.listen, node.admin, node.peer)]
     attempts = [(address, TlsFiles.of(stolen, name)) for address in ports for name in ("n1", "admin")]
     assert all(is_answered(*one) for one in attempts)
-    cluster.keelfs("certs", "drop-ca", ca)
+    cluster.keelfs("cluster", "certs", "drop-ca", ca)
     with held_open(cluster, TlsFiles.of(stolen, "admin")):
         copy(ca, certs, "ca.crt")
     assert not any(is_answered(*one) for one in attempts)
@@ -136,8 +136,8 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
         certs, of_mount = cluster.plan.certs, f"127.0.0.1:{free_port_pair()}"
         whole = cluster.mount("whole", "-o", "dirsync")
         (whole / "ann" / "marks").mkdir(parents=True)
-        cluster.keelfs("certs", "client", "ann", "--dir", certs, "--days", 3)
-        cluster.keelfs("certs", "renew", certs / "n2.crt", "--days", 3)
+        cluster.keelfs("cluster", "certs", "client", "ann", "--dir", certs, "--days", 3)
+        cluster.keelfs("cluster", "certs", "renew", certs / "n2.crt", "--days", 3)
         cluster.keelfs("grant", "add", "ann", f"{cluster.url}/ann")
         as_ann = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "ann.crt", "--tls-key", certs / "ann.key")
         part = cluster.mount("part", *as_ann, "--metrics", of_mount, url=f"{cluster.url}/ann")
@@ -176,12 +176,12 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
 
 @pytest.mark.soak
 def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
-    with Cluster(home, plan=local_plan.plan(home, 1)) as source:
+    with Cluster(home, plan=local_plan.make_cluster(home, 1)) as source:
         source.start()
         certs = source.plan.certs
         with source.mirror("far", "--certs", certs) as mirror:
             mirror.server.start()
-            source.keelfs("certs", "add-ca", certs)
+            source.keelfs("cluster", "certs", "add-ca", certs)
             own = TlsFiles.of(shutil.copytree(certs, home / "own"), "admin")
             mounted = mirror.mount("mnt", "--tls-ca", own.ca, "--tls-cert", own.cert, "--tls-key", own.key)
             mirror.env = source.env
@@ -190,12 +190,12 @@ def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
                 return [one["sessions"] for one in health(cluster)["cas"]]
 
             with SteadyWriter(mounted / "work") as writer:
-                source.keelfs("certs", "reissue", certs)
+                source.keelfs("cluster", "certs", "reissue", certs)
                 wait_for(lambda: sessions(source) == [0, 1], "the mirror uses the new CA")
                 wait_for(lambda: sessions(mirror) == [1, 0], "the mirror shows its mount's old CA")
                 copy(certs, home / "own", "admin.*")
                 wait_for(lambda: sessions(mirror) == [0, 1], "the mount uses the new CA")
-                source.keelfs("certs", "drop-ca", certs)
+                source.keelfs("cluster", "certs", "drop-ca", certs)
                 wait_for(lambda: sessions(source) == sessions(mirror) == [1], "the old CA is gone")
                 writer.more(200)
             mirror.unmount("mnt")

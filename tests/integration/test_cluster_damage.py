@@ -80,7 +80,7 @@ def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster)
         assert view is not None
         (n3,) = [node for node in view.nodes if node.name == "n3"]
         assert not n3.reachable
-        assert n3.node_id != n3.incarnation  # which is what `keelfs cluster status` tells people
+        assert n3.node_id != n3.incarnation  # which is what `keelfs status` tells people
         replace(cluster, "n3")
 
 

@@ -57,7 +57,7 @@ def seen(root: Path) -> dict[str, Any]:
 
 
 def backups(store: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(keelfs("backup", "list", store, "--json").stdout)
+    found: list[dict[str, Any]] = json.loads(keelfs("volume", "backup", "list", store, "--json").stdout)
     return found
 
 
@@ -86,7 +86,7 @@ def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
 
     with Cluster(second, store=store) as found:
         found.server.start()
-        keelfs("backup", "restore", store, found.url, "--take-over")
+        keelfs("volume", "backup", "restore", store, found.url, "--take-over")
         keep_house(found.url)
         again = found.mount("mnt")
         assert seen(again) == wanted
@@ -108,12 +108,12 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
         fill(cluster.mountpoint, seed=3)
         os.sync()
         wanted = seen(cluster.mountpoint)
-        keelfs("dump", cluster.url, home / "dump")
+        keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
-        refused = keelfs("load", home / "dump", copy, "--take-over", check=False)
+        refused = keelfs("volume", "load", home / "dump", copy, "--take-over", check=False)
         assert refused.returncode == 1
         assert "uses these objects" in refused.stderr
-        keelfs("load", home / "dump", copy)
+        keelfs("volume", "load", home / "dump", copy)
         other = cluster.mount("other", url=copy)
 
         shutil.rmtree(cluster.mountpoint / "d0")
@@ -163,8 +163,10 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
         done = load(client, frames(-1), VOLUME, "", take_over=False)
         assert (done.skipped, done.volume.inodes_used) == (4, 2003)
         client.close()
-        keelfs("dump", cluster.url, home / "again")
-        first, second = (json.loads(keelfs("dump", "--verify", name, "--json").stdout) for name in (file, home / "again"))
+        keelfs("volume", "dump", cluster.url, home / "again")
+        first, second = (
+            json.loads(keelfs("volume", "dump", "--verify", name, "--json").stdout) for name in (file, home / "again")
+        )
         assert [first[key] for key in ("files", "names", "bytes")] == [second[key] for key in ("files", "names", "bytes")]
 
 
@@ -178,15 +180,15 @@ def test_a_million_files(home: Path) -> None:
         cluster.server.start()
         before, busy = highest_memory(cluster.server.pid), cpu_seconds(cluster.server.pid)
         started = time.monotonic()
-        keelfs("load", file, cluster.url)
+        keelfs("volume", "load", file, cluster.url)
         loaded = time.monotonic()
-        keelfs("dump", cluster.url, home / "again")
+        keelfs("volume", "dump", cluster.url, home / "again")
         dumped = time.monotonic()
         grown = highest_memory(cluster.server.pid) - before
         busy = cpu_seconds(cluster.server.pid) - busy
         print(f"the server and what it started were busy for {busy:.0f} s in all")
         print(f"loaded in {loaded - started:.1f} s, dumped in {dumped - loaded:.1f} s, the server took {grown >> 20} MiB more")
-        again = json.loads(keelfs("dump", "--show", home / "again", "--json").stdout)
+        again = json.loads(keelfs("volume", "dump", "--show", home / "again", "--json").stdout)
         assert again["files"] == files
         assert grown < 512 << 20
         assert busy < 240  # both together

@@ -45,7 +45,7 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         for name in ("hostile", "innocent"):
             (top / "claims" / name).mkdir(parents=True)
         cluster.unmount("all")
-        cluster.keelfs("certs", "client", "csi", "--dir", cluster.plan.certs)
+        cluster.keelfs("cluster", "certs", "client", "csi", "--dir", cluster.plan.certs)
         cluster.keelfs("grant", "add", "csi", f"{cluster.url}/claims")
         hostile, innocent = tenant(cluster, "hostile"), tenant(cluster, "innocent")
         first_term, waits = term(cluster), []
@@ -75,6 +75,6 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         assert not elections
         for name in ("hostile", "innocent"):
             cluster.unmount(name)
-        cluster.keelfs("backup", "run", cluster.url, "--on-server")
+        cluster.keelfs("volume", "backup", "run", cluster.url, "--on-server")
         cluster.keelfs("fsck", cluster.url)
         cluster.same_state()

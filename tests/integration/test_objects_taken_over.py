@@ -23,18 +23,20 @@ def test_take_over_by_another_spelling_of_the_store_is_refused(home: Path) -> No
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 100_000)
         os.sync()
-        keelfs("dump", cluster.url, home / "dump")
+        keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
         for spelling in (
             f"file://{home}/objects/",
             f"file://{home}/link/objects",
             f"file://{home}/./link/../{home.name}/objects",
         ):
-            refused = keelfs("load", home / "dump", copy, "--take-over", "--force", "--store", spelling, check=False)
+            refused = keelfs("volume", "load", home / "dump", copy, "--take-over", "--force", "--store", spelling, check=False)
             assert refused.returncode == 1, spelling
             assert "uses these objects" in refused.stderr
         shutil.copytree(home / "objects", home / "copied")
-        keelfs("load", home / "dump", copy, "--take-over", "--store", f"file://{home}/copied")  # these are nobody else's
+        keelfs(
+            "volume", "load", home / "dump", copy, "--take-over", "--store", f"file://{home}/copied"
+        )  # these are nobody else's
 
 
 def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(home: Path) -> None:
@@ -43,9 +45,9 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
         first.start_mounted()
         (first.mountpoint / "f").write_bytes(b"x" * 100_000)
         os.sync()
-        keelfs("backup", "run", first.url)
+        keelfs("volume", "backup", "run", first.url)
         second.server.start()
-        restore = ("backup", "restore", f"file://{home}/first/../objects/", second.url, "--take-over")
+        restore = ("volume", "backup", "restore", f"file://{home}/first/../objects/", second.url, "--take-over")
         refused = keelfs(*restore, check=False)
         assert refused.returncode == 1
         assert "belong to volume 'test' of cluster" in refused.stderr

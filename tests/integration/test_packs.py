@@ -46,8 +46,8 @@ def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
         mirror = stack.enter_context(cluster.mirror("mirror"))
         mirror.server.start()
         contents = spilled(cluster, PAYLOAD_MAX // SPILL_MAX + 2, SPILL_MAX)
-        cluster.keelfs("dump", cluster.url, home / "dump")
-        cluster.keelfs("load", home / "dump", cluster.url_of("loaded"))
+        cluster.keelfs("volume", "dump", cluster.url, home / "dump")
+        cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
         assert answer(cluster, "compact", cluster.url)["spilled_bytes"] == len(contents) * SPILL_MAX
         index = cluster.status()["index_applied"]
         with mirror.admin() as client:
@@ -115,9 +115,9 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
         assert "files in the trash" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr
         hour = next((mount / ".trash").iterdir())
         for own in (hour.parent, hour, next(hour.iterdir())):
-            assert "-mindepth 3 -delete" in cluster.keelfs("rmr", own, "--skip-trash", check=False).stderr
+            assert "-mindepth 3 -delete" in cluster.keelfs("file", "remove", own, "--skip-trash", check=False).stderr
         subprocess.run(["find", mount / ".trash", "-mindepth", "3", "-delete"], check=True)
-        cluster.keelfs("backup", "run", cluster.url)
+        cluster.keelfs("volume", "backup", "run", cluster.url)
         wait_for(
             lambda: "older backups" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr, "the files to be reaped"
         )
@@ -126,19 +126,19 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
         with cluster.admin() as client:
             store = json.loads(client.volumes()[0].settings_json)["store"]
         copy = cluster.url_of("copy")
-        restored = cluster.keelfs("backup", "restore", store, copy, "--volume", cluster.url.rpartition("/")[2])
+        restored = cluster.keelfs("volume", "backup", "restore", store, copy, "--volume", cluster.url.rpartition("/")[2])
         assert f"keelfs fsck {copy}" in restored.stderr
         assert contents_of(cluster.mount("copy", url=copy) / "d") == contents
         assert "inodes in all volumes" in cluster.keelfs("fsck", copy).stdout
         assert " ago" in cluster.keelfs("status", cluster.url).stdout
-        assert "cached by" in cluster.keelfs("info", mount).stdout
+        assert "cached by" in cluster.keelfs("file", "info", mount).stdout
 
 
 def test_compact_says_what_to_run_if_it_cannot_make_a_backup(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         spilled(cluster, 2, 5000)
-        cluster.keelfs("backup", "run", cluster.url)
+        cluster.keelfs("volume", "backup", "run", cluster.url)
         done = cluster.keelfs("compact", cluster.url + "/d", "--admin", "127.0.0.1:1", check=False)
         assert done.returncode == 3
-        assert done.stderr.endswith(f"make one now with: keelfs backup run {cluster.url}\n")
+        assert done.stderr.endswith(f"make one now with: keelfs volume backup run {cluster.url}\n")

@@ -61,7 +61,7 @@ def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictB
         assert "PUT" in s3.presigned
         cluster.env |= NO_KEYS
         new = cluster.mount("new", "--log-level", "debug")
-        keelfs("clone", new / "after", new / "clone")
+        keelfs("file", "clone", new / "after", new / "clone")
         assert all(is_complete(new / name) for name in ("before", "after", "clone"))
         write(new / "own")
         assert is_complete(new / "own")
@@ -91,8 +91,8 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictBucket) -> Non
         assert seen == [True]
         assert is_complete(reader / "b")
         assert blocks(place(s3)) < blocks(second)
-        keelfs("dump", cluster.url, home / "dump")
-        keelfs("load", home / "dump", cluster.url_of("copy"))
+        keelfs("volume", "dump", cluster.url, home / "dump")
+        keelfs("volume", "load", home / "dump", cluster.url_of("copy"))
         copy = cluster.mount("copy", url=cluster.url_of("copy"))
         write(copy / "c")
         assert all(is_complete(copy / name) for name in "abc")
@@ -151,7 +151,7 @@ def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictBucket) -> None:
 @pytest.mark.soak
 def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictBucket) -> None:
     key = ("--key-file", home / "key")
-    keelfs("key", "create", key[1])
+    keelfs("volume", "key", "create", key[1])
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned", "--compression", "lz4", *key)
         cluster.env |= NO_KEYS

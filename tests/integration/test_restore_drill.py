@@ -65,7 +65,7 @@ def seen(root: Path) -> dict[str, Any]:
 def removed(drill: Drill, target: object) -> list[tuple[Any, ...]]:
     """What the trash has, as its users know it."""
     facts = ("path", "hour", "uid", "size", "directory", "place")
-    return sorted(tuple(one[fact] for fact in facts) for one in drill.json("restore", target))
+    return sorted(tuple(one[fact] for fact in facts) for one in drill.json("trash", "list", target))
 
 
 def limits(drill: Drill, target: object) -> list[dict[str, Any]]:
@@ -83,7 +83,7 @@ def make(drill: Drill, root: Path) -> None:
     os.chown(root / "d1" / "heir", 1000, 1000)
     drill.run("quota", "set", root / "d1", "--bytes", "1GiB", "--inodes", "100")
     drill.run("quota", "set", root, "--uid", "1000", "--bytes", "1GiB")
-    drill.run("clone", root / "d0", root / "d1" / "copy")
+    drill.run("file", "clone", root / "d0", root / "d1" / "copy")
     os.sync()
     (root / "d2" / "e2" / "gone").write_text("removed first")
     os.sync()
@@ -96,11 +96,11 @@ def make(drill: Drill, root: Path) -> None:
 def work_on(drill: Drill, root: Path, *, has_removed: bool) -> None:
     """What people do with a volume that came back."""
     if has_removed:
-        drill.run("restore", root, "d2")
+        drill.run("trash", "restore", root, "d2")
         assert (root / "d2" / "e2" / "gone").read_text() == "removed first"
     (root / "new").write_text("new")
     (root / "new").unlink()
-    drill.run("restore", root, "new")
+    drill.run("trash", "restore", root, "new")
     assert (root / "new").read_text() == "new"
     shutil.rmtree(root / "e1", ignore_errors=True)
     (root / "new").unlink()
@@ -119,15 +119,15 @@ def test_a_volume_with_everything_comes_back(kind: str, home: Path, request: pyt
         make(drill, root)
         wanted, in_trash, quotas = seen(root), removed(drill, root), limits(drill, root)
         assert len(in_trash) > 3
-        drill.run("dump", root, home / "whole")
-        drill.run("dump", root / "d1", home / "part")
-        drill.run("dump", "--verify", home / "whole")
-        drill.run("dump", "--verify", home / "part")
-        drill.run("backup", "run", cluster.url)
+        drill.run("volume", "dump", root, home / "whole")
+        drill.run("volume", "dump", root / "d1", home / "part")
+        drill.run("volume", "dump", "--verify", home / "whole")
+        drill.run("volume", "dump", "--verify", home / "part")
+        drill.run("volume", "backup", "run", cluster.url)
         server = cluster.url.rpartition("/")[0]
-        drill.run("load", home / "whole", f"{server}/loaded")
-        drill.run("load", home / "part", f"{server}/part")
-        drill.run("backup", "restore", store.url, f"{server}/restored", "--volume", VOLUME)
+        drill.run("volume", "load", home / "whole", f"{server}/loaded")
+        drill.run("volume", "load", home / "part", f"{server}/part")
+        drill.run("volume", "backup", "restore", store.url, f"{server}/restored", "--volume", VOLUME)
         for name in ("loaded", "restored"):
             copy = cluster.mount(name, url=f"{server}/{name}")
             assert seen(copy) == wanted

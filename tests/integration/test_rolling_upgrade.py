@@ -108,7 +108,7 @@ def command(release: Path, cluster: Cluster, *arguments: object) -> str:
 def start_mirror(source: Cluster, old: Path) -> Cluster:
     (source.home / "mirror").mkdir()
     mirror = Cluster(source.home / "mirror")
-    source.keelfs("certs", "node", "m1", "--dir", source.plan.certs, "--host", "127.0.0.1")
+    source.keelfs("cluster", "certs", "node", "m1", "--dir", source.plan.certs, "--host", "127.0.0.1")
     place = ("--data", mirror.data(), "--name", "m1", "--listen", mirror.address, "--certs", source.plan.certs)
     command(old, source, "mirror", "create", "--source", source.address, *place)
     replace(mirror, "n1", old)

@@ -133,7 +133,7 @@ def test_health_says_that_a_server_has_no_credentials(moto: int, home: Path, mon
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "/dev/null")
 
     def health() -> dict[str, Any]:
-        found: dict[str, Any] = json.loads(keelfs("cluster", "health", cluster.address, "--json", check=False).stdout)
+        found: dict[str, Any] = json.loads(keelfs("status", "--check", cluster.address, "--json", check=False).stdout)
         return found
 
     often = ("--backup-check", "300ms")
@@ -143,7 +143,7 @@ def test_health_says_that_a_server_has_no_credentials(moto: int, home: Path, mon
         [problem] = health()["problems"]
         assert "has no backup yet" in problem
         assert "credentials" in problem
-        cluster.keelfs("backup", "run", cluster.url)
+        cluster.keelfs("volume", "backup", "run", cluster.url)
         assert health()["health"] == "ok"
         assert health()["backups"][0]["last_s"]
 

@@ -66,9 +66,9 @@ def test_a_volume_takes_along_what_it_shares_with_another_one(home: Path) -> Non
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 300_000)
         os.sync()
-        keelfs("dump", cluster.url, home / "dump")
+        keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
-        keelfs("load", home / "dump", copy)
+        keelfs("volume", "load", home / "dump", copy)
         keelfs("volume", "set", copy, "--store", f"file://{home}/new")
         assert not list((home / "objects" / "test" / "shared").glob("*_*"))  # the copy needs nothing there any more
         (cluster.mountpoint / "f").unlink()

@@ -1,4 +1,4 @@
-"""A cluster of `keelfs cluster up` and what tests do to it, through the command line."""
+"""A cluster of `keelfs up` and what tests do to it, through the command line."""
 
 from __future__ import annotations
 
@@ -54,15 +54,15 @@ class LocalCluster:
 
     def up(self, count: int, *options: object) -> str:
         """Started in the background; its URL."""
-        return self.ok("cluster", "up", "-d", count, self.directory, *options).strip()
+        return self.ok("up", "-d", "--nodes", count, self.directory, *options).strip()
 
     def status(self) -> dict[str, Any]:
-        found: dict[str, Any] = self.json("cluster", "status")
+        found: dict[str, Any] = self.json("status")
         return found
 
     def health(self) -> int:
         """The exit code."""
-        return self.run("cluster", "health").returncode
+        return self.run("status", "--check").returncode
 
     def await_health(self, code: int) -> None:
         wait_for(lambda: self.health() == code, f"health {code}")

@@ -1,4 +1,4 @@
-"""`keelfs certs`: certificates are made in one command, shown, and never overwritten."""
+"""`keelfs cluster certs`: certificates are made in one command, shown, and never overwritten."""
 
 from __future__ import annotations
 
@@ -26,7 +26,17 @@ CERTIFICATE = {
 def test_one_command_makes_all_and_they_work(tmp_path: Path) -> None:
     directory = tmp_path / "pki"
     done = keelfs(
-        "certs", "make", directory, "--nodes", "n1,n2", "--host", "10.0.0.1,10.0.0.2", "--clients", "admin, ops", check=False
+        "cluster",
+        "certs",
+        "make",
+        directory,
+        "--nodes",
+        "n1,n2",
+        "--host",
+        "10.0.0.1,10.0.0.2",
+        "--clients",
+        "admin, ops",
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout == ""
@@ -45,10 +55,10 @@ def test_step_by_step(tmp_path: Path) -> None:
         ("node", "n1", "--dir", tmp_path, "--host", "10.0.0.1", "--host", "n1.example.org", "--days", 30),
         ("client", "ops", "--dir", tmp_path),
     ):
-        done = keelfs("certs", *arguments, check=False)
+        done = keelfs("cluster", "certs", *arguments, check=False)
         assert done.returncode == 0, done.stderr
         assert "made " in done.stderr
-    shown = json.loads(keelfs("certs", "show", tmp_path, "--json", check=False).stdout)
+    shown = json.loads(keelfs("cluster", "certs", "show", tmp_path, "--json", check=False).stdout)
     for one in shown:
         assert {key: type(value) for key, value in one.items()} == CERTIFICATE
     assert [(one["kind"], one["hosts"], one["valid"]) for one in shown] == [
@@ -61,8 +71,8 @@ def test_step_by_step(tmp_path: Path) -> None:
 
 
 def test_show_is_for_people_too(tmp_path: Path) -> None:
-    assert keelfs("certs", "make", tmp_path, "--nodes", "n1", check=False).returncode == 0
-    done = keelfs("certs", "show", tmp_path, check=False)
+    assert keelfs("cluster", "certs", "make", tmp_path, "--nodes", "n1", check=False).returncode == 0
+    done = keelfs("cluster", "certs", "show", tmp_path, check=False)
     assert done.returncode == 0
     assert done.stderr == ""
     rows = {line.split()[0]: line for line in done.stdout.splitlines() if line.strip()}
@@ -72,7 +82,7 @@ def test_show_is_for_people_too(tmp_path: Path) -> None:
 
 
 def test_what_is_refused_says_why_and_changes_nothing(tmp_path: Path) -> None:
-    assert keelfs("certs", "make", tmp_path, "--nodes", "n1", check=False).returncode == 0
+    assert keelfs("cluster", "certs", "make", tmp_path, "--nodes", "n1", check=False).returncode == 0
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
     for code, says, arguments in (
         (1, "is not overwritten", ("make", tmp_path)),
@@ -88,7 +98,7 @@ def test_what_is_refused_says_why_and_changes_nothing(tmp_path: Path) -> None:
         (2, "Missing option '--host'", ("node", "n2", "--dir", tmp_path)),
         (2, "--days", ("client", "x", "--dir", tmp_path, "--days", 0)),
     ):
-        done = keelfs("certs", *arguments, check=False)
+        done = keelfs("cluster", "certs", *arguments, check=False)
         assert (done.returncode, done.stdout) == (code, ""), done.stderr
         assert says in " ".join(done.stderr.replace("│", " ").split())
         assert "Traceback" not in done.stderr

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import wait_for
 
@@ -21,7 +21,7 @@ def running(module_home: Path) -> Iterator[LocalCluster]:
     """Three nodes and a mount."""
     one = LocalCluster(module_home)
     try:
-        url = one.up(3, "--mount", one.mountpoint)
+        url = one.up(3, one.mountpoint)
         assert url.startswith("keel://127.0.0.1:")
         assert os.path.ismount(one.mountpoint)
         yield one
@@ -44,17 +44,17 @@ def test_every_node_is_seen(well: LocalCluster) -> None:
     assert (found["health"], found["quorum"], found["may_lose"], found["problems"]) == ("ok", 2, 1, [])
     assert sorted(node["role"] for node in found["nodes"]) == ["follower", "follower", "leader"]
     assert len({node["node_id"] for node in found["nodes"]}) == 3
-    health = well.json("cluster", "health")
+    health = well.json("status", "--check")
     assert set(found) - set(health) == {"nodes"}
     assert health["health"] == "ok"
-    text = well.ok("cluster", "status", well.mountpoint)
+    text = well.ok("status", well.mountpoint)
     assert all(f"\n{name} " in text for name in ("n1", "n2", "n3"))
-    assert "3 of 3 voters work together, 1 more may fail" in well.ok("cluster", "health")
+    assert "3 of 3 voters work together, 1 more may fail" in well.ok("status", "--check")
 
 
 def test_one_node_speaks_for_itself(well: LocalCluster) -> None:
     node = next(node for node in well.status()["nodes"] if node["role"] == "follower")
-    found = well.json("status", node["client"])
+    found = well.json("status", node["client"])["server"]
     assert (found["name"], found["role"], found["leader"]) == (node["name"], "follower", well.leader())
     text = well.ok("status", node["client"])
     assert "name " in text
@@ -89,7 +89,7 @@ def test_a_leader_is_killed(well: LocalCluster) -> None:
     (well.mountpoint / "meanwhile").write_text("written")  # it waits, and no error reaches it
     assert (well.mountpoint / "meanwhile").read_text() == "written"
     assert well.health() == 3
-    facts = well.json("cluster", "health")
+    facts = well.json("status", "--check")
     assert (facts["health"], facts["may_lose"]) == ("degraded", 0)
     assert any(f"{leader} does not answer" in problem for problem in facts["problems"])
     verified = well.run("cluster", "verify", "--json")
@@ -127,25 +127,25 @@ def test_a_lost_disk_is_replaced(well: LocalCluster) -> None:
 def test_an_image_is_saved_and_restored(well: LocalCluster) -> None:
     (well.mountpoint / "kept").write_text("small files live in the metadata")
     file, data = well.home / "backup", well.home / "restored"
-    saved = well.json("cluster", "snapshot", "save", file)
-    shown = well.json("cluster", "snapshot", "show", file)
+    saved = well.json("cluster", "image", "save", file)
+    shown = well.json("cluster", "image", "show", file)
     assert (shown["checksum"], shown["index"], shown["size"]) == (saved["checksum"], saved["index"], os.stat(file).st_size)
     assert [member["name"] for member in shown["members"]] == ["n1", "n2", "n3"]
-    well.refused(1, "exists", "cluster", "snapshot", "save", file)
-    well.ok("cluster", "snapshot", "save", "--force", file)
-    assert "checksum" in well.ok("cluster", "snapshot", "show", file)
+    well.refused(1, "exists", "cluster", "image", "save", file)
+    well.ok("cluster", "image", "save", "--force", file)
+    assert "checksum" in well.ok("cluster", "image", "show", file)
 
     address = f"127.0.0.1:{free_ports(1, 3)[0]}"
     place = ("--data", data, "--name", "r1", "--listen", address, "--certs", well.directory / "certs")
-    well.ok("certs", "node", "r1", "--host", "127.0.0.1", "--dir", well.directory / "certs")
-    well.ok("cluster", "snapshot", "restore", file, *place)
-    well.refused(1, "belongs to a cluster's node already", "cluster", "snapshot", "restore", file, *place)
+    well.ok("cluster", "certs", "node", "r1", "--host", "127.0.0.1", "--dir", well.directory / "certs")
+    well.ok("cluster", "image", "restore", file, *place)
+    well.refused(1, "belongs to a cluster's node already", "cluster", "image", "restore", file, *place)
     well.ok("server", "-d", "--data", data)
     try:
-        restored = well.json("cluster", "status", address)
+        restored = well.json("status", address)
         assert (restored["health"], restored["leader"]) == ("ok", "r1")
         assert restored["cluster_id"] != shown["cluster_id"]
-        (path,) = well.json("info", "/kept", "--url", f"keel://{address}/main")["paths"]
+        (path,) = well.json("file", "info", "/kept", "--url", f"keel://{address}/main")["paths"]
         assert path == "/kept"
         assert well.run("cluster", "verify", address).returncode == 0
     finally:
@@ -158,19 +158,19 @@ def test_what_is_refused(well: LocalCluster) -> None:
     certs = ("--certs", well.directory / "certs")
     new = ("--data", well.home / "new", "--listen", f"127.0.0.1:{free_ports(1, 3)[0]}")
     any_node = well.status()["nodes"][0]["client"]
-    well.refused(1, "keelfs stop", "cluster", "up", 3, well.directory)
-    well.refused(1, "keelfs stop", "cluster", "up", "-d", 3, well.directory)
+    well.refused(1, "keelfs down", "up", "--nodes", 3, well.directory)
+    well.refused(1, "keelfs down", "up", "-d", "--nodes", 3, well.directory)
     well.refused(1, "already", "cluster", "init", "--data", well.data("n1"), "--name", "n1", "--listen", "127.0.0.1:1", *certs)
     well.refused(2, "is not a node name", "cluster", "init", *new, "--name", "N_1")
     well.refused(2, "reachable from other machines", "cluster", "init", *new, "--name", "n1", "--peer", "10.0.0.1:7422")
-    well.refused(2, "keelfs certs node n9", "cluster", "add", any_node, *new, "--name", "n9", *certs)
-    well.refused(2, "keelfs certs node n1", "cluster", "init", *new, "--name", "n1", "--certs", well.home / "missing")
+    well.refused(2, "keelfs cluster certs node n9", "cluster", "add", any_node, *new, "--name", "n9", *certs)
+    well.refused(2, "keelfs cluster certs node n1", "cluster", "init", *new, "--name", "n1", "--certs", well.home / "missing")
     well.refused(2, "there is no node 'n9'", "cluster", "remove", "n9")
     well.refused(2, "there is no node 'n9'", "cluster", "promote", "n9")
     well.refused(1, "a server runs on", "cluster", "recover", "--data", well.data("n1"), "--yes-i-accept-data-loss")
-    well.refused(11, "no server answers", "cluster", "health", "127.0.0.1:9")
-    well.refused(2, "no such file", "cluster", "snapshot", "show", well.home / "missing")
-    well.refused(2, "holds no cluster", "cluster", "down", well.home)
+    well.refused(11, "no server answers", "status", "--check", "127.0.0.1:9")
+    well.refused(2, "no such file", "cluster", "image", "show", well.home / "missing")
+    well.refused(2, "is not a directory of", "down", well.home)
     well.ok("cluster", "promote", "n2")  # it is a voter, which is what was asked for
     assert not (well.home / "new").exists()
 
@@ -180,9 +180,9 @@ def test_the_loss_of_a_majority(well: LocalCluster) -> None:
     (well.mountpoint / "last").write_text("acknowledged")
     well.ok("umount", well.mountpoint)
     wait_for(lambda: "the mount has ended; the cluster continues" in well.log(), "the report")
-    well.ok("cluster", "down", well.directory)
+    well.ok("down", well.directory)
     assert all(well.pid(name) is None for name in ("n1", "n2", "n3"))
-    well.refused(1, "no cluster runs", "cluster", "down", well.directory)
+    well.refused(1, "nothing runs", "down", well.directory)
 
     survivor = well.data("n2")
     done = well.run("cluster", "recover", "--data", survivor)
@@ -194,7 +194,7 @@ def test_the_loss_of_a_majority(well: LocalCluster) -> None:
         shutil.rmtree(well.data(name))
     well.ok("server", "-d", "--data", survivor)
     address = json.loads((survivor / "node.json").read_text())["listen"]
-    found = well.json("cluster", "status", address)
+    found = well.json("status", address)
     assert [node["name"] for node in found["nodes"]] == ["n2"]
     assert found["leader"] == "n2"
     well.ok("mount", "-d", f"keel://{address}/main", well.mountpoint)

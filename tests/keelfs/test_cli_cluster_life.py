@@ -1,4 +1,4 @@
-"""How clusters begin and end: `cluster up` in the foreground and again, restarts, and a single node that becomes three."""
+"""How clusters begin and end: `up --nodes` in the foreground and again, restarts, and a single node that becomes three."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from tests.activity.scraping import scrape_at
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import DEADLINE_S, wait_for
@@ -31,7 +31,7 @@ def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
     (one.home / "started").touch()
     with open(one.home / "started", "wb") as log:
         up = subprocess.Popen(
-            [sys.executable, "-m", "keelfs", "cluster", "up", "1", one.directory, "--restart"],
+            [sys.executable, "-m", "keelfs", "up", "--nodes", "3", one.directory, "--restart"],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -42,7 +42,7 @@ def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
         return (one.home / "started").read_text()
 
     wait_for(lambda: "keel://" in told() or up.poll() is not None, "the word that it runs")
-    assert one.health() == 0
+    one.await_health(0)
     first = one.pid("n1")
     one.kill("n1")
     wait_for(lambda: "n1 runs again" in told(), "the restart")
@@ -53,23 +53,23 @@ def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
     assert one.pid("n1") is None
     assert "Traceback" not in told()
     url = told().split("keel://", 1)[1].split()[0]
-    assert one.up(1) == f"keel://{url}"
-    one.ok("cluster", "down", one.directory)
+    assert one.up(3) == f"keel://{url}"
+    one.ok("down", one.directory)
     assert one.pid("n1") is None
 
 
 def test_down_ends_the_processes_of_a_killed_up(one: LocalCluster) -> None:
-    metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
-    one.up(1, "--metrics", metrics)
+    metrics = f"127.0.0.1:{free_ports(1, 3)[0]}"
+    one.up(3, "--metrics", metrics)
     assert scrape_at(metrics)("keelfs_build_info", name="n1") == 1
     supervisor = int((one.directory / "up.lock").read_text())
     os.kill(supervisor, signal.SIGKILL)
     wait_for(lambda: not os.path.exists(f"/proc/{supervisor}"), "its end")
     assert one.health() == 0
-    one.refused(1, "still run from an earlier start", "cluster", "up", 1, one.directory)
-    one.ok("cluster", "down", one.directory)
+    one.refused(1, "still run from an earlier start", "up", one.directory)
+    one.ok("down", one.directory)
     assert one.pid("n1") is None
-    one.refused(2, "a cluster of 1 nodes", "cluster", "up", 3, one.directory)
+    one.refused(2, "a cluster of 3 nodes", "up", "--nodes", 5, one.directory)
 
 
 def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
@@ -98,7 +98,7 @@ def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
         one.ok("cluster", "add", url, "--data", where, "--name", name, "--listen", at)
         one.ok("server", "-d", "--data", where)
         one.ok("cluster", "promote", name, url)
-    found = json.loads(one.ok("cluster", "status", url, "--json"))
+    found = json.loads(one.ok("status", url, "--json"))
     assert [(node["name"], node["voter"]) for node in found["nodes"]] == [("n1", True), ("n2", True), ("n3", True)]
     assert json.loads(one.ok("cluster", "verify", url, "--json"))["complete"]
 
@@ -112,7 +112,7 @@ def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
 def test_an_interrupted_up_is_completed(one: LocalCluster) -> None:
     """Killed when one node is there and the others are not."""
     up = subprocess.Popen(
-        [sys.executable, "-m", "keelfs", "cluster", "up", "3", one.directory],
+        [sys.executable, "-m", "keelfs", "up", "--nodes", "3", one.directory],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -121,8 +121,8 @@ def test_an_interrupted_up_is_completed(one: LocalCluster) -> None:
     wait_for(lambda: one.pid("n1") is not None, "the first node")
     up.kill()
     up.wait()
-    one.run("cluster", "down", one.directory)  # the node may have ended already: nobody listens to its word that it is ready
+    one.run("down", one.directory)  # the node may have ended already: nobody listens to its word that it is ready
     wait_for(lambda: one.pid("n1") is None, "its end")
     one.up(3)
     one.await_health(0)
-    one.ok("cluster", "down", one.directory)
+    one.ok("down", one.directory)

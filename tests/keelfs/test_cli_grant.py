@@ -9,7 +9,7 @@ import shutil
 import pytest
 import typer
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.cli.commands.grant import expiry
 from keelfs.config import own_certificates
 from keelfs.tls.certificates import make_client, make_node
@@ -55,10 +55,14 @@ def test_grants_from_the_command_line(tmp_path):
         assert answer("grant", "add", "olga", place, "--replace")["replaced"]
         keelfs("grant", "add", "olga", server, "--role", "operator")
         assert [one["role"] for one in answer("grant", "show", "olga", server, *olga)["grants"]] == ["mount", "operator"]
-        assert answer("status", server, *olga)["refusals"] == {"olga": 1}
-        keelfs("cluster", "health", server, *olga)
-        refused(12, "add --on-server", "backup", "run", server, *olga)
-        assert answer("backup", "run", server, "--on-server", *olga) == answer("backup", "list", cluster.url) != []
+        assert answer("status", server, *olga)["server"]["refusals"] == {"olga": 1}
+        keelfs("status", "--check", server, *olga)
+        refused(12, "add --on-server", "volume", "backup", "run", server, *olga)
+        assert (
+            answer("volume", "backup", "run", server, "--on-server", *olga)
+            == answer("volume", "backup", "list", cluster.url)
+            != []
+        )
         assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
         assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]
         assert [one["name"] for one in answer("grant", "list", server)] == ["admin"]

@@ -153,7 +153,7 @@ def assert_shape(found: dict[str, Any], keys: dict[str, Any]) -> None:
 
 def test_status(document: Callable[..., Any], cluster: Cluster) -> None:
     for server in (cluster.address, cluster.url, cluster.mountpoint):
-        found = document("status", server)
+        found = document("status", server)["server"]
         assert_shape(found, STATUS)
         (session,) = (one for one in found["sessions"] if str(cluster.mountpoint) in one["client"])
         assert_shape(session, SESSION)
@@ -166,7 +166,7 @@ def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> 
     assert listed == shown
     assert document("volume", "show", cluster.mountpoint) == shown
     assert document("volume", "set", cluster.mountpoint / "below", "--backups", "24") == shown
-    assert document("backup", "list", cluster.mountpoint) == document("backup", "list", cluster.url)
+    assert document("volume", "backup", "list", cluster.mountpoint) == document("volume", "backup", "list", cluster.url)
     assert_shape(shown, VOLUME)
     assert_shape(shown["settings"], SETTINGS)
     made = document("format", f"keel://{cluster.address}/second", "--store", f"file://{home}/second", "--block-size", "64KiB")
@@ -182,7 +182,7 @@ def test_info(document: Callable[..., Any], cluster: Cluster, here: Path) -> Non
     path.write_bytes(bytes(5_000_000))
     os.link(path, here / "second")
     os.setxattr(path, "user.x", b"1")
-    found = document("info", here / "second")
+    found = document("file", "info", here / "second")
     assert_shape(found, INFO)
     assert sorted(found["paths"]) == sorted(f"/{here.name}/{name}" for name in ("f\udcff\nname", "second"))
     assert (found["size"], found["nlink"], found["xattrs"]) == (5_000_000, 2, ["user.x"])
@@ -192,23 +192,23 @@ def test_info(document: Callable[..., Any], cluster: Cluster, here: Path) -> Non
     # Where info says that the bytes are, they are.
     assert len(objects) == 2
     assert all((cluster.home / "objects" / key).is_file() for key in objects)
-    assert document("info", str(found["ino"]), "--url", cluster.url)["paths"] == found["paths"]
-    assert document("info", f"{here.name}/second", "--url", cluster.url)["ino"] == found["ino"]
+    assert document("file", "info", str(found["ino"]), "--url", cluster.url)["paths"] == found["paths"]
+    assert document("file", "info", f"{here.name}/second", "--url", cluster.url)["ino"] == found["ino"]
     os.symlink("to there", here / "link")
-    assert document("info", here / "link")["symlink"] == "to there"
+    assert document("file", "info", here / "link")["symlink"] == "to there"
     (here / "small").write_bytes(b"inline")
-    (chunk,) = document("info", here / "small")["chunks"]
+    (chunk,) = document("file", "info", here / "small")["chunks"]
     assert chunk["extents"][0]["inline"]
-    assert_shape(document("info", here), INFO)
+    assert_shape(document("file", "info", here), INFO)
 
 
 def test_a_path_on_a_bind_mount_is_that_of_its_file(document: Callable[..., Any], here: Path, home: Path) -> None:
-    """`keelfs rmr` removed a file of the same name at the volume's root."""
+    """`keelfs file remove` removed a file of the same name at the volume's root."""
     (here / "f").touch()
     subprocess.run(["mount", "--bind", here, home], check=True)
     try:
         assert volume_path(str(home / "f"))[1] == os.fsencode(f"{here.name}/f")
-        assert document("info", home / "f")["paths"] == [f"/{here.name}/f"]
+        assert document("file", "info", home / "f")["paths"] == [f"/{here.name}/f"]
     finally:
         subprocess.run(["umount", home], check=True)
 
@@ -241,17 +241,16 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
 
 
 def test_version_and_bench(document: Callable[..., Any], here: Path) -> None:
-    assert_shape(document("version"), {"keelfs": str, "python": str, "kernel": str})
-    rows = document("bench", here, "--big", "2MiB", "--files", "3", "--threads", "2")
+    rows = document("client", "bench", here, "--big", "2MiB", "--files", "3", "--threads", "2")
     for row in rows:
         assert_shape(row, {"what": str, "value": float, "unit": str, "p50_ms": float})
         assert row["value"] > 0
     assert os.listdir(here) == []
 
 
-@pytest.mark.parametrize("arguments", [("status",), ("volume", "list"), ("volume", "show"), ("info",)])
+@pytest.mark.parametrize("arguments", [("status",), ("volume", "list"), ("volume", "show"), ("file", "info")])
 def test_without_json_people_read_text_without_colour(cluster: Cluster, arguments: tuple[str, ...]) -> None:
-    target = cluster.mountpoint if arguments == ("info",) else cluster.url
+    target = cluster.mountpoint if arguments == ("file", "info") else cluster.url
     text = keelfs(*arguments, target, check=False).stdout
     assert text
     assert "\x1b" not in text
@@ -259,6 +258,6 @@ def test_without_json_people_read_text_without_colour(cluster: Cluster, argument
 
 def test_status_with_a_stall(capsys: pytest.CaptureFixture[str]) -> None:
     stall = admin_pb2.RecentStall(stall=admin_pb2.Stall(identity="ann", place=b"vol/ann"), age_s=7)
-    emit_json(status.describe(admin_pb2.StatusReply(stalls=[stall])))
+    emit_json(status.describe_server(admin_pb2.StatusReply(stalls=[stall])))
     (told,) = json.loads(capsys.readouterr().out)["stalls"]
     assert (told["identity"], told["place"], told["age_s"]) == ("ann", "vol/ann", 7)

@@ -59,20 +59,20 @@ KINDS: Final[dict[str, Callable[[Path], object]]] = {
 }
 #: In an order in which they can run on one file. P is its path, OUT a new local path, NEW a new path in the volume.
 COMMANDS: Final = (
-    "info P",
-    "info P --json",
-    "summary P",
-    "summary P --json",
+    "file info P",
+    "file info P --json",
+    "file summary P",
+    "file summary P --json",
     "compact P",
     "warmup P",
     "quota get P",
     "quota set P --inodes 1000",
     "quota unset P",
-    "clone P NEW",
-    "dump P OUT",
+    "file clone P NEW",
+    "volume dump P OUT",
     "token create P",
-    "restore P",
-    "rmr P",
+    "trash list P",
+    "file remove P",
 )
 
 
@@ -92,11 +92,11 @@ def kinds(here: Path) -> Path:
 
 def test_info_shows_preallocated_space(here: Path) -> None:
     preallocated(here / "f")
-    assert "allocated, not written" in keelfs("info", here / "f").stdout
+    assert "allocated, not written" in keelfs("file", "info", here / "f").stdout
 
 
 def test_the_commands_work_on_a_tree_with_every_kind_of_file(kinds: Path, here: Path, tmp_path: Path) -> None:
-    for command in ("summary P", "compact P", "clone P NEW", "dump P OUT", "fsck P", "rmr P"):
+    for command in ("summary P", "compact P", "clone P NEW", "volume dump P OUT", "fsck P", "file remove P"):
         code, said = run(command, kinds, here, tmp_path)
         assert code == 0, f"{command}: {said}"
 
@@ -107,7 +107,7 @@ def test_every_command_works_or_says_why_not(cluster: Cluster, kinds: Path, here
     for command in COMMANDS:
         code, said = run(command, kinds / kind, here, tmp_path)
         assert not any(sign in said for sign in ("Traceback", "unexpected", "internal", "Error")), f"{command}: {said}"
-        assert code == 0 or (said and not command.startswith(("info", "clone", "restore"))), f"{command}: {said}"
+        assert code == 0 or (said and not command.startswith(("file info", "file clone", "trash list"))), f"{command}: {said}"
     assert "Traceback" not in cluster.log("n1")
 
 
@@ -124,16 +124,16 @@ def link(here: Path) -> Path:
 @pytest.mark.parametrize(
     "command",
     [
-        "summary P",
+        "file summary P",
         "compact P",
         "warmup P",
         "quota set P --inodes 1",
-        "clone P NEW",
-        "dump P OUT",
+        "file clone P NEW",
+        "volume dump P OUT",
         "grant add tenant P",
         "token create P",
         "restore HERE . --to P",
-        "rmr P",
+        "file remove P",
     ],
 )
 def test_no_command_follows_a_tenants_link(link: Path, here: Path, tmp_path: Path, command: str) -> None:
@@ -148,9 +148,9 @@ def test_a_link_as_the_last_name_or_in_a_url_is_not_followed(cluster: Cluster, l
     for words in (
         ("quota", "set", link, "--inodes", 1),
         ("quota", "set", link.parent, "--path", "link", "--inodes", 1),
-        ("clone", here / "tenant", link / "copy"),
-        ("clone", f"{url}/data", f"{url}2"),
-        ("rmr", f"{url}/data"),
+        ("file", "clone", here / "tenant", link / "copy"),
+        ("file", "clone", f"{url}/data", f"{url}2"),
+        ("file", "remove", f"{url}/data"),
     ):
         assert keelfs(*words, check=False).returncode, words
     assert os.listdir(here / "victim") == ["data"]

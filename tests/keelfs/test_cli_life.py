@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.waiting import DEADLINE_S, wait_for
@@ -117,7 +117,7 @@ def test_a_mount_in_the_background_is_ready_when_the_command_returns(cluster: Cl
 
 
 def test_a_server_in_the_background_is_ready_when_the_command_returns(home: Path) -> None:
-    from keelfs.admin.node.embedded import free_port_pair
+    from keelfs.admin.node.free_ports import free_port_pair
 
     address = f"127.0.0.1:{free_port_pair()}"
     keelfs("server", "-d", "--data", home / "meta", "--listen", address)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from tests.cluster import Process
 from tests.keelfs.local_cluster import LocalCluster
 from tests.waiting import wait_for

@@ -1,4 +1,4 @@
-"""What real mounts tell about themselves: reports, metrics, `keelfs profile`, `keelfs log` and traces."""
+"""What real mounts tell about themselves: reports, metrics, `keelfs client profile`, `keelfs client log` and traces."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import pytest
 from keelfs import __version__
 from keelfs.admin.mounting import live_statistics
 from keelfs.admin.mounting.live_statistics import report_of
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import ClientError
 from keelfs.config.mounted import statistics_socket_path
 from keelfs.config.target import Mount
@@ -37,7 +37,7 @@ NOBODY = 65534
 
 
 def profile(path: Path, *options: object) -> Any:
-    return json.loads(keelfs("profile", path, "--seconds", 600, "--json", *options).stdout)
+    return json.loads(keelfs("client", "profile", path, "--seconds", 600, "--json", *options).stdout)
 
 
 def rows(facts: Any, kind: str) -> dict[str, Any]:
@@ -46,13 +46,13 @@ def rows(facts: Any, kind: str) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def logging(home: Path, path: Path, *options: object) -> Iterator[Callable[[], list[str]]]:
-    """Runs `keelfs log`. Yields a function that returns its complete lines so far."""
+    """Runs `keelfs client log`. Yields a function that returns its complete lines so far."""
     out, err = home / "log.out", home / "log.err"
     with open(os.devnull, "rb") as nothing, out.open("wb") as lines, err.open("wb") as messages:
-        words = [str(word) for word in ("log", path, *options)]
+        words = [str(word) for word in ("client", "log", path, *options)]
         process = zygote().start(words, os.environ, "", (nothing.fileno(), lines.fileno(), messages.fileno()))
     try:
-        wait_for(lambda: "Ctrl-C" in err.read_text(), "keelfs log to begin")
+        wait_for(lambda: "Ctrl-C" in err.read_text(), "keelfs client log to begin")
         yield lambda: out.read_text().split("\n")[:-1]
     finally:
         process.send_signal(15)
@@ -148,9 +148,9 @@ def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path)
     assert line.split()[3:5] == ["create", "ok"]
     assert line.endswith(f"nobody   {here}/\\x1b[2J\\n\\udcff")
     assert list(rows(profile(here, "--user", "nobody", "--operation", "create,link"), "user")) == ["nobody"]
-    assert "/\\x1b[2J\\n" in keelfs("profile", here, "--seconds", 600, "--top", 1000).stdout
+    assert "/\\x1b[2J\\n" in keelfs("client", "profile", here, "--seconds", 600, "--top", 1000).stdout
     for wrong in (("--operation", "creat"), ("--user", "no such user"), ("--slower-than", "soon"), ("--path", "/etc")):
-        assert keelfs("profile", here, *wrong, check=False).returncode == 2
+        assert keelfs("client", "profile", here, *wrong, check=False).returncode == 2
 
 
 def test_a_profile_knows_the_past(cluster: Cluster, here: Path) -> None:
@@ -238,7 +238,7 @@ def test_without_statistics_the_commands_say_why(cluster: Cluster, home: Path, m
     path = cluster.mount("silent", "--metrics", address)
     (path / "works").write_text("yes")
     assert not any("duration" in name for name in scrape(address))
-    done = keelfs("log", path, check=False)
+    done = keelfs("client", "log", path, check=False)
     assert (done.returncode, "KEELFS_STATISTICS=0" in done.stderr) == (11, True)
     with pytest.raises(ClientError, match="not on a KeelFS mount"):
         report_of(home)

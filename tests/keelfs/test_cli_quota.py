@@ -149,14 +149,14 @@ def test_a_tree_in_sum_and_by_its_largest(document: Callable[..., Any], cluster:
     (here / "a/b/big").write_bytes(bytes(50_000))
     (here / "small").write_bytes(b"x")
     (here / "link").symlink_to("small")
-    found = document("summary", here, "--depth", "3", "--entries", "1")
+    found = document("file", "summary", here, "--depth", "3", "--entries", "1")
     assert (found["bytes"], found["files"], found["dirs"], found["truncated"]) == (53248 + 4096, 3, 2, False)
     largest, others = found["entries"]
     assert (largest["name"], largest["type"], largest["bytes"]) == ("a", "directory", 53248)
     assert largest["entries"][0]["entries"][0]["name"] == "big"
     assert (others["name"], others["files"]) == (None, 2)
-    assert document("summary", f"{cluster.url}/{here.name}", "--depth", "0")["entries"] == []
-    people = keelfs("summary", here, "--entries", "1", check=False).stdout
+    assert document("file", "summary", f"{cluster.url}/{here.name}", "--depth", "0")["entries"] == []
+    people = keelfs("file", "summary", here, "--entries", "1", check=False).stdout
     assert "a/" in people
     assert "(all others)" in people
 

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import pytest
 
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.config import own_certificates
 from tests.cluster import Cluster, Process, keelfs
 from tests.waiting import wait_for
@@ -106,7 +106,7 @@ def test_no_server(refused: Refused, home: Path) -> None:
         ("volume", "show", url),
         ("volume", "set", url, "--no-acl"),
         ("volume", "destroy", url, "--yes"),
-        ("info", "1", "--url", url),
+        ("file", "info", "1", "--url", url),
         ("gc", url),
     ):
         refused(11, "no server answers", *command)
@@ -127,7 +127,7 @@ def test_a_volume_that_does_not_exist(refused: Refused, cluster: Cluster, home: 
     refused(10, "no volume", "volume", "set", url, "--acl")
     refused(2, "nothing to change", "volume", "set", url)
     refused(10, "no volume", "volume", "destroy", url, "--yes")
-    refused(10, "no volume", "info", "1", "--url", url)
+    refused(10, "no volume", "file", "info", "1", "--url", url)
     refused(10, "no volume", "gc", url, "--delete")
     refused(10, "no volume", "compact", url)
     refused(1, "/no/file: ENOENT", "compact", f"{cluster.url}/no/file")
@@ -219,8 +219,8 @@ def test_numbers_beyond_what_a_field_holds(refused: Refused, cluster: Cluster, h
     refused(2, "is too long", *quota, "--grace", "9" * 400 + "d")
     refused(2, "no user", *quota, "--uid", "9" * 5000, "--bytes", "1")
     for number in ("18446744073709551616", "9" * 5000):
-        refused(2, "is not an inode number", "info", number, "--url", cluster.url)
-    refused(10, "ENOENT", "info", "\N{SUPERSCRIPT TWO}", "--url", cluster.url)
+        refused(2, "is not an inode number", "file", "info", number, "--url", cluster.url)
+    refused(10, "ENOENT", "file", "info", "\N{SUPERSCRIPT TWO}", "--url", cluster.url)
 
 
 def test_a_volume_does_not_wait_for_itself(refused: Refused, cluster: Cluster, home: Path) -> None:
@@ -237,9 +237,9 @@ def test_a_volume_does_not_wait_for_itself(refused: Refused, cluster: Cluster, h
 
 def test_a_file_in_the_place_of_a_directory_is_named_so(refused: Refused, cluster: Cluster, home: Path) -> None:
     file = cluster.mountpoint / "precious"
-    refused(1, "is not a directory", "clone", file, file / "copy")
+    refused(1, "is not a directory", "file", "clone", file, file / "copy")
     refused(2, "which is not a file", "status", env={**os.environ, "KEELFS_CONFIG": str(home)})
-    refused(2, "it is not a file", "cluster", "snapshot", "show", home)
+    refused(2, "it is not a file", "cluster", "image", "show", home)
 
 
 def fresh(home: Path) -> Path:
@@ -310,10 +310,10 @@ def test_destroying_what_is_in_use(refused: Refused, cluster: Cluster) -> None:
 
 
 def test_info_of_a_missing_file(refused: Refused, cluster: Cluster, home: Path) -> None:
-    refused(2, "not on a KeelFS mount", "info", home)
-    refused(1, "No such file", "info", cluster.mountpoint / "missing")
-    refused(10, "", "info", "987654321", "--url", cluster.url)
-    refused(10, "", "info", "no/such/path", "--url", cluster.url)
+    refused(2, "not on a KeelFS mount", "file", "info", home)
+    refused(1, "No such file", "file", "info", cluster.mountpoint / "missing")
+    refused(10, "", "file", "info", "987654321", "--url", cluster.url)
+    refused(10, "", "file", "info", "no/such/path", "--url", cluster.url)
     refused(2, "not on a KeelFS mount", "status", "/proc/self")
 
 
@@ -372,7 +372,7 @@ def test_a_user_without_permission(cluster: Cluster, home: Path, credentials: di
             [*command, *map(str, arguments)], capture_output=True, text=True, timeout=60, check=False, env=env, cwd="/"
         )
 
-    if as_nobody("version").returncode:
+    if as_nobody("--version").returncode:
         pytest.skip("another user cannot run this Python")
     home.chmod(0o700)
     done = as_nobody("server", "--data", home / "data", "--listen", f"127.0.0.1:{free_port_pair()}")

@@ -28,7 +28,7 @@ def test_a_missing_permission_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), "/data/meta/state/keelfs.lock")
 
     monkeypatch.setattr(main, "_load", refuse)
-    monkeypatch.setattr(sys, "argv", ["keelfs", "stop", "/data"])
+    monkeypatch.setattr(sys, "argv", ["keelfs", "down", "/data"])
     with pytest.raises(SystemExit) as ended:
         main.main()
     assert ended.value.code == ExitCode.DENIED
@@ -67,12 +67,8 @@ def test_info_names_the_mount_that_holds_a_directory(
         ),
     ],
 )
-def test_status_tells_about_leases(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], facts: dict[str, Any], line: str
-) -> None:
-    client = SimpleNamespace(status=lambda: admin_pb2.StatusReply(role=status.SINGLE, **facts))
-    monkeypatch.setattr(status, "asked", lambda *_: contextlib.nullcontext(client))
-    status.status("host:1")
+def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: dict[str, Any], line: str) -> None:
+    status.show_server(admin_pb2.StatusReply(role=status.SINGLE, **facts))
     assert line in [" ".join(text.split()) for text in capsys.readouterr().out.splitlines()]
 
 
@@ -90,7 +86,7 @@ def test_status_tells_about_leases(
 def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch, kind: int, limits: Any, warns: bool) -> None:
     client: Any = SimpleNamespace(set_quota=lambda _: admin_pb2.Quota(kind=kind, limits=limits))
     monkeypatch.setattr(quota, "asked", lambda *_: contextlib.nullcontext(client))
-    done = CliRunner().invoke(quota.app, ["set", "keel://host/vol", "--grace", "1s"])
+    done = CliRunner().invoke(main.make_app(["quota"]), ["quota", "set", "keel://host/vol", "--grace", "1s"])
     assert (done.exit_code, "exclusive leases" in done.stderr) == (0, warns)
 
 

@@ -83,7 +83,7 @@ CASES = (
     (replace(STATE, requests_waiting=2, longest_wait_ms=30_000), "requests", "problem", "2 requests wait"),
     (replace(STATE, errors=1), "requests", "warning", "1 request has failed"),
     (replace(STATE, version="0"), "mount-version", "warning", "runs 0"),
-    (replace(CERTIFICATE, expires_s=NOW + 6 * DAY), "certificate", "warning", "keelfs certs renew"),
+    (replace(CERTIFICATE, expires_s=NOW + 6 * DAY), "certificate", "warning", "keelfs cluster certs renew"),
     (replace(CERTIFICATE, expires_s=NOW), "certificate", "problem", "expired"),
     (replace(CERTIFICATE, starts_s=NOW + 1), "certificate", "problem", "set the clock"),
     (replace(CERTIFICATE, is_trusted=False), "certificate", "problem", "not in the CA file"),

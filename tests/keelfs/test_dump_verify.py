@@ -1,4 +1,4 @@
-"""`keelfs dump --verify` finds what a load would refuse, without a cluster."""
+"""`keelfs volume dump --verify` finds what a load would refuse, without a cluster."""
 
 from __future__ import annotations
 

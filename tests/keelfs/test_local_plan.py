@@ -1,4 +1,4 @@
-"""What `keelfs cluster up` keeps of a cluster from one start to the next."""
+"""What `keelfs up` keeps from one start to the next."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node import local_plan
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.base.errors import ClientError
 from keelfs.config.settings import Settings
 from keelfs.tls.contexts import own_principal, server_context
@@ -37,25 +37,27 @@ def test_another_number_than_before_is_refused(tmp_path: Path) -> None:
         local_plan.plan(tmp_path, 5)
 
 
-def test_up_and_cluster_up_leave_each_others_directories_alone(tmp_path: Path) -> None:
+def test_a_single_server_keeps_its_address(tmp_path: Path) -> None:
+    made = local_plan.plan(tmp_path)
+    assert (made.single, made.data(made.nodes[0])) == (True, tmp_path / "meta")
+    assert (tmp_path / "address").read_text() == f"{made.authority}\n"
+    assert local_plan.plan(tmp_path, 1) == local_plan.load(tmp_path) == made
+
+
+def test_a_single_server_and_a_cluster_leave_each_others_directories_alone(tmp_path: Path) -> None:
     """`up` took a stopped cluster's objects for those of a lost volume, and advised to delete them."""
     cluster, single = tmp_path / "cluster", tmp_path / "single"
-    local_plan.plan(cluster, 1)
+    made = local_plan.plan(cluster, 3)
     (single / "meta").mkdir(parents=True)
-    before = sorted(tmp_path.rglob("*"))
     for background in ((), ("-d",)):
-        done = keelfs("up", *background, cluster, single, check=False)  # nothing can be mounted there
+        done = keelfs("up", *background, "--nodes", 1, cluster, check=False)
         assert done.returncode == 2
-        assert f"keelfs cluster up 1 {cluster}" in done.stderr
-    with pytest.raises(ClientError, match=f"keelfs up {single}"):
-        local_plan.plan(single, 1)
-    assert sorted(tmp_path.rglob("*")) == before
-
-
-def test_a_cluster_starts_beside_what_a_refused_up_has_left(tmp_path: Path) -> None:
-    made = local_plan.plan(tmp_path, 1)
-    (tmp_path / "meta").mkdir()
-    assert local_plan.plan(tmp_path, 1) == made
+        assert "holds a cluster of 3 nodes" in done.stderr
+    assert {path.name for path in cluster.iterdir()} == {"cluster.json", "up.lock", "up.log"}
+    assert local_plan.plan(cluster) == made
+    with pytest.raises(ClientError, match="holds a single server"):
+        local_plan.plan(single, 3)
+    assert list(single.iterdir()) == [single / "meta"]
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"[]", b'{"format": 1, "nodes": []}', b'{"format": 1, "nodes": [{"name": "x"}]}'])
@@ -66,7 +68,7 @@ def test_a_broken_plan_is_refused(tmp_path: Path, data: bytes) -> None:
 
 
 def test_certificates_and_settings_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    made = local_plan.plan(tmp_path, 1)
+    made = local_plan.plan(tmp_path, 3)
     local_plan.prepare(made)
     settings = made.settings(made.nodes[0])
     assert settings.tls is not None
@@ -83,7 +85,7 @@ def test_certificates_and_settings_fit(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_a_lost_certificate_is_made_again(tmp_path: Path) -> None:
-    made = local_plan.plan(tmp_path, 1)
+    made = local_plan.plan(tmp_path, 3)
     local_plan.prepare(made)
     for name in ("n1.crt", "n1.key"):
         (made.certs / name).unlink()

@@ -109,7 +109,7 @@ def test_claims_end_without_a_controller_and_their_data_follows(release: Release
     wait_until_gone(namespace, volume)
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert path_of(volume) not in quotas(release)
-    assert "snapshot-" not in release.keelfs("summary", "keel://localhost/main/claims/.csi/snapshots").stdout
+    assert "snapshot-" not in release.keelfs("file", "summary", "keel://localhost/main/claims/.csi/snapshots").stdout
 
 
 def test_a_directory_whose_claim_was_deleted_before_it_got_a_volume_is_removed(release: Release, namespace: Namespace) -> None:

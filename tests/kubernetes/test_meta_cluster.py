@@ -53,7 +53,7 @@ def writing(namespace: Namespace, what: str) -> Iterator[None]:
 def wait_until_healthy(release: Release, voters: int = 3) -> None:
     release.wait()
     healthy = f"{voters} of {voters} voters"
-    eventually(lambda: healthy in release.keelfs("cluster", "health", check=False).stdout, healthy)
+    eventually(lambda: healthy in release.keelfs("status", "--check", check=False).stdout, healthy)
 
 
 def cluster_id(release: Release, pod: str) -> str:

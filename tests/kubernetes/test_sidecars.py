@@ -81,7 +81,7 @@ def test_a_job_sees_its_claim_first_stores_everything_and_leaves_nothing(kuberne
     assert [status_of(ended, name)["state"]["terminated"]["exitCode"] for name in (FILE_SYSTEM, MOUNTER)] == [0, 0]
     assert "all data is stored" in team.logs(ended["metadata"]["name"], MOUNTER)
     volume = team.get("pv", team.get("pvc", "data")["spec"]["volumeName"])["spec"]["csi"]
-    summary = release.keelfs("summary", f"keel://localhost/main/{volume['volumeAttributes']['path']}/out", "--json")
+    summary = release.keelfs("file", "summary", f"keel://localhost/main/{volume['volumeAttributes']['path']}/out", "--json")
     stored = json.loads(summary.stdout)
     assert (stored["files"], stored["bytes"] >= 50 * 48_888) == (50, True)
     eventually(lambda: not mounts_of(kubernetes, ended), "the end of the pod's mounts")

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.core.access import grant_table
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.limits.watchdog import WATCHDOG

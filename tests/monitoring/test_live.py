@@ -25,7 +25,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from tests.cluster import VOLUME, Cluster, Process
 from tests.integration.object_servers import Processes, free_port
 from tests.integration.test_full_disk import fill, small_disk, write_and_sync
@@ -102,7 +102,7 @@ class Site:
 def start_mirror(cluster: Cluster, data: Path, address: str, metrics: str) -> Process:
     certs = cluster.plan.certs
     where = ("--data", data, "--name", "m1", "--listen", address, "--certs", certs)
-    cluster.keelfs("certs", "node", "m1", "--host", "127.0.0.1", "--dir", certs)
+    cluster.keelfs("cluster", "certs", "node", "m1", "--host", "127.0.0.1", "--dir", certs)
     cluster.keelfs("mirror", "create", "--source", cluster.address, *where, "--store", f"file://{cluster.home}/copies")
     mirror = Process(["server", "--data", data, "--metrics", metrics, "--backup-check", 0], cluster.home / "m1.log")
     mirror.start()
@@ -132,14 +132,14 @@ def site(module_home: Path) -> Iterator[Site]:
         for name in MOUNTS:
             cluster.mount(name, "--metrics", metrics[name])
         write_and_sync(home / "a/first", os.urandom(100_000))
-        cluster.keelfs("backup", "run", cluster.url)
+        cluster.keelfs("volume", "backup", "run", cluster.url)
         prometheus.wait_until_ready()
         try:
             yield site
         finally:
             for name, process in cluster.nodes.items():
                 if not process.runs:
-                    cluster.keelfs("stop", cluster.data(name), check=False)
+                    cluster.keelfs("down", cluster.data(name), check=False)
 
 
 @contextlib.contextmanager
@@ -285,7 +285,7 @@ def test_commands_of_other_pages_run(site: Site, name: str, headings: tuple[str,
     cluster = site.cluster
     (cluster.home / "a/team").mkdir(exist_ok=True)
     if not (cluster.plan.certs / "guest.crt").exists():
-        cluster.keelfs("certs", "client", "guest", "--dir", cluster.plan.certs)
+        cluster.keelfs("cluster", "certs", "client", "guest", "--dir", cluster.plan.certs)
     more = {"DIRECTORY": "team", "SIZE": "2TiB", "OWNER": "1000", "NAME": "guest", "CERTS": cluster.plan.certs}
     if name == "mirror-behind":
         more |= {"SERVER": site.mirror, "SOURCE": cluster.address}

@@ -69,17 +69,17 @@ def compaction_of_all(stage: Stage) -> list[Path]:
 
 def dump_and_load(stage: Stage) -> list[Path]:
     name = f"loaded{next(_NUMBERS)}"
-    stage.run("dump", stage.cluster.url, stage.cluster.home / name)
-    stage.run("dump", "--verify", stage.cluster.home / name)
+    stage.run("volume", "dump", stage.cluster.url, stage.cluster.home / name)
+    stage.run("volume", "dump", "--verify", stage.cluster.home / name)
     (stage.cluster.home / name).rename(stage.cluster.home / f"{name}.dump")
-    stage.run("load", stage.cluster.home / f"{name}.dump", stage.url(name))
+    stage.run("volume", "load", stage.cluster.home / f"{name}.dump", stage.url(name))
     return [stage.cluster.mount(name, url=stage.url(name))]
 
 
 def backup_and_restore(stage: Stage) -> list[Path]:
     name = f"restored{next(_NUMBERS)}"
-    stage.run("backup", "run", stage.cluster.url)
-    stage.run("backup", "restore", stage.cluster.store, stage.url(name), "--volume", VOLUME)
+    stage.run("volume", "backup", "run", stage.cluster.url)
+    stage.run("volume", "backup", "restore", stage.cluster.store, stage.url(name), "--volume", VOLUME)
     return [stage.cluster.mount(name, url=stage.url(name))]
 
 
@@ -104,8 +104,8 @@ def compression(stage: Stage) -> list[Path]:
 
 def new_keys(stage: Stage) -> list[Path]:
     """Not in EVENTS, because it needs an encrypted volume, with the key file in the environment."""
-    stage.run("key", "create", "--add", os.environ["KEELFS_KEY_FILE"])
-    said = stage.cluster.keelfs("key", "rotate", stage.cluster.url, "--reencrypt").stderr
+    stage.run("volume", "key", "create", "--add", os.environ["KEELFS_KEY_FILE"])
+    said = stage.cluster.keelfs("volume", "key", "rotate", stage.cluster.url, "--reencrypt").stderr
     process = Path(f"/proc/{said.partition('process ')[2].split()[0]}/cwd")
     wait_for(lambda: not process.exists(), "the data to be rewritten")
     assert stage.json("compact", stage.cluster.url, "--reencrypt", "--dry-run")["copied_bytes"] == 0

@@ -173,7 +173,7 @@ def restore(place: Place) -> Check:
     """`rm -r` of the whole place, and back. What is immutable stays, and its directory with it."""
     before = seen(place.here)
     shutil.rmtree(place.here, ignore_errors=True)
-    place.stage.run("restore", *((place.here, ".") if place.here.exists() else (place.here.parent, place.name)))
+    place.stage.run("trash", "restore", *((place.here, ".") if place.here.exists() else (place.here.parent, place.name)))
     assert seen(place.here) == before
     return nothing_more
 
@@ -181,9 +181,9 @@ def restore(place: Place) -> Check:
 def rmr(place: Place) -> Check:
     """The whole place goes by one call, and comes back."""
     before = seen(place.here)
-    place.stage.run("rmr", place.here)
+    place.stage.run("file", "remove", place.here)
     wait_for(lambda: not place.there.exists(), "the other mount to hear of it")
-    place.stage.run("restore", place.here.parent, place.name)
+    place.stage.run("trash", "restore", place.here.parent, place.name)
     assert seen(place.here) == before
     return nothing_more
 
@@ -194,7 +194,7 @@ def rmr_for_good(place: Place) -> Check:
     (place.here / "tree" / "deep" / "new").write_bytes(b"x" * 5000)
     os.link(place.file, place.here / "tree" / "deep" / "linked")
     links = place.file.stat().st_nlink
-    place.stage.run("rmr", "--skip-trash", "--wait", place.here / "tree")
+    place.stage.run("file", "remove", "--skip-trash", "--wait", place.here / "tree")
 
     def check(place: Place) -> None:
         assert not (place.there / "tree").exists()
@@ -353,8 +353,8 @@ def special_renames(place: Place) -> Check:
 
 def clone(place: Place) -> Check:
     copies = (f"{place.name}.clone", "clone")
-    place.stage.run("clone", place.here, place.here.parent / copies[0])
-    place.stage.run("clone", place.file, place.here / copies[1])
+    place.stage.run("file", "clone", place.here, place.here.parent / copies[0])
+    place.stage.run("file", "clone", place.file, place.here / copies[1])
     wanted, contents = seen(place.here.parent / copies[0]), bytes(place.contents)
 
     def check(place: Place) -> None:

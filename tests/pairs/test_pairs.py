@@ -129,7 +129,7 @@ def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events
 def test_events_while_everything_is_in_use_on_an_encrypted_volume(
     home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
 ) -> None:
-    keelfs("key", "create", home / "key")
+    keelfs("volume", "key", "create", home / "key")
     monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     with Stage(home, takeover=True) as encrypted:
         encrypted.start()

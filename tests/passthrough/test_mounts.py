@@ -284,7 +284,7 @@ def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cl
 
 def test_an_encrypted_volume_gets_no_copies(cluster, home):
     url, key = cluster.url_of("secret"), home / "key"
-    cluster.keelfs("key", "create", key)
+    cluster.keelfs("volume", "key", "create", key)
     cluster.keelfs("format", url, "--store", cluster.store, "--key-file", key)
     (cluster.mount("writer", "--key-file", key, url=url) / "model").write_bytes(bytes(SIZE))
     cluster.unmount("writer")  # a file that is being written would get no copy on any volume

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.raft import membership as members
 from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
 from keelfs.raft.consensus.timing import Timing

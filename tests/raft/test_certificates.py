@@ -149,7 +149,7 @@ def test_hosts_are_names_or_addresses(host: str, tmp_path: Path) -> None:
 
 
 def test_a_ca_that_cannot_sign_is_told(tmp_path: Path, made: Path) -> None:
-    with pytest.raises(CertificateError, match="there is no CA; make one with: keelfs certs init"):
+    with pytest.raises(CertificateError, match="there is no CA; make one with: keelfs cluster certs init"):
         make_node(tmp_path, "n1", ["h"])
     (tmp_path / "ca.crt").write_bytes((made / "ca.crt").read_bytes())
     (tmp_path / "n2.crt").write_bytes((made / "n2.crt").read_bytes())
@@ -379,7 +379,7 @@ def test_a_ca_may_be_replaced_while_both_are_trusted(files: TlsFiles, made: Path
     Path(files.ca).write_bytes((tmp_path / "old" / "ca.crt").read_bytes() + own)
     tls.server_context(files)
     Path(files.ca).write_bytes((tmp_path / "old" / "ca.crt").read_bytes())
-    with pytest.raises(CertificateError, match=r"expired on .*; make a new one with: keelfs certs renew"):
+    with pytest.raises(CertificateError, match=r"expired on .*; make a new one with: keelfs cluster certs renew"):
         tls.server_context(files)
 
 
@@ -409,7 +409,7 @@ def test_renewed_certificates_are_for_the_same_and_are_used(tmp_path: Path) -> N
         assert after.not_after > before.not_after
         assert (tmp_path / f"{name}.key").stat().st_mode & 0o777 == 0o600
     assert contexts.server() is not first
-    with pytest.raises(CertificateError, match="replace a CA with: keelfs certs add-ca"):
+    with pytest.raises(CertificateError, match="replace a CA with: keelfs cluster certs add-ca"):
         renew(tmp_path / "ca.crt")
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(
         f"{n}.{e}" for n in ("ca", "n1", "ops") for e in ("crt", "key")

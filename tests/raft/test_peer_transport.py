@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from peer_nodes import CLUSTER, PATIENT, QUICK, Node, Stranger, certificates, close, incarnation, meet, on_both_loops
 
-from keelfs.admin.node.embedded import free_ports
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.log.record import Entry
 from keelfs.raft.peer import peer_wire as wire

@@ -23,7 +23,7 @@ from typing import Final
 import pytest
 
 from jepsen.programs import ProgramError
-from keelfs.admin.node.embedded import free_port_pair
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base import mount_table
 from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import settings
@@ -99,19 +99,19 @@ def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch
             # It starts, takes the mount, resumes the session, and fails only then.
             broken = "import keelfs.fuseclient.takeover.worker as worker\nworker.recover = None\n"
             (installed / "sitecustomize.py").write_text(broken)
-            refused = cluster.keelfs("upgrade", mount.path, check=False)
+            refused = cluster.keelfs("client", "upgrade", mount.path, check=False)
             assert "the old one still serves" in refused.stderr
             assert (refused.returncode, mount.holder) == (1, first)
             mount.serves()  # the old holder listens again
             os.truncate(cluster.home / "upgraded.log", 0)
             (installed / "sitecustomize.py").write_text("import keelfs\nkeelfs.__version__ = '99.0'\n")
-            assert "keelfs 99.0 serves" in cluster.keelfs("upgrade", mount.path).stderr
+            assert "keelfs 99.0 serves" in cluster.keelfs("client", "upgrade", mount.path).stderr
             assert cluster.mounts[mount.name].wait() == 0
             assert f"MAINPID={mount.holder}".encode() in {systemd.recv(64) for _ in range(3)}  # and READY=1 from each
 
 
 def test_a_plain_mount_cannot_be_upgraded(cluster: Cluster) -> None:
-    assert "without --takeover" in cluster.keelfs("upgrade", cluster.mountpoint, check=False).stderr
+    assert "without --takeover" in cluster.keelfs("client", "upgrade", cluster.mountpoint, check=False).stderr
 
 
 def test_the_worker_replaces_a_killed_holder(cluster: Cluster) -> None:
@@ -134,7 +134,7 @@ def test_other_commands_work_after_a_takeover(cluster: Cluster) -> None:
         assert f"(process {mount.holder})" in cluster.keelfs("status", cluster.address).stdout
         (mount.path / "observed").mkdir()
         wait_for(lambda: listens(port), "the metrics")  # the killed worker may have kept the port for a moment
-        assert "mkdir" in cluster.keelfs("profile", mount.path).stdout
+        assert "mkdir" in cluster.keelfs("client", "profile", mount.path).stdout
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics") as answer:
             assert b"mkdir" in answer.read()
 

@@ -292,8 +292,8 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
         assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(one) - 1}-{len(one) - 1}" for one in (LARGE, MEDIUM))}
         assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 5
         assert (top / "large").stat().st_mtime_ns == 1_234_500_000_000
-        assert site.run("info", top / "large")["sources"] == [f"s3://{lake.name}/p/large"]
-        site.run("clone", top / "large", top / "clone")
+        assert site.run("file", "info", top / "large")["sources"] == [f"s3://{lake.name}/p/large"]
+        site.run("file", "clone", top / "large", top / "clone")
         with (top / "large").open("r+b") as file:
             file.write(b"new")
         os.truncate(top / "cut", 100_000)
@@ -347,7 +347,7 @@ def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
 def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
     lake.put("p/file", MEDIUM)
     lake.put("p/packed", b"small")
-    site.cluster.keelfs("key", "create", key := site.cluster.home / "key")
+    site.cluster.keelfs("volume", "key", "create", key := site.cluster.home / "key")
     with site.volume("encrypted", "--key-file", key) as url:
         site.run("volume", "set", url, "--add-source", lake.url())
         assert reasons(site.run("import", lake.url("p"), url, "--key-file", key)) == {"the volume is encrypted": 2}

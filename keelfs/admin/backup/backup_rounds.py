@@ -1,8 +1,8 @@
 """Automatic backups: finds the volumes that are due and backs them up.
 
-The leader does this from its own state. Every few minutes its server starts `keelfs backup run --due` as a separate process,
-which requests the dumps from that node and writes them to the volumes' stores. So nothing in the server waits for a store.
-Credentials for the stores come from the server's environment.
+The leader does this from its own state. Every few minutes its server starts `keelfs volume backup run --due` as a separate
+process, which requests the dumps from that node and writes them to the volumes' stores. So nothing in the server waits for a
+store. Credentials for the stores come from the server's environment.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s
         raise ClientError("the volume is damaged; its backups are kept, and new ones are made after the volume is repaired")
     if is_local(settings.store_url) and not os.path.isdir(unquote(urlsplit(settings.store_url).path)):
         raise ClientError(
-            f"the store {settings.store_url} is not on this machine; run 'keelfs backup run' on the machine that has it"
+            f"the store {settings.store_url} is not on this machine; run 'keelfs volume backup run' on the machine that has it"
         )
     prefix = settings.objects(volume.name).prefix
     with closing(open_store(settings.store_url)) as store:
@@ -134,7 +134,7 @@ class Rounds:
 
     def __init__(self, every_s: float, admin: str, environment: Mapping[str, str]) -> None:
         self._every_s = every_s
-        self._command = [sys.executable, "-P", "-m", "keelfs", "backup", "run", "--due", "--admin", admin]
+        self._command = [sys.executable, "-P", "-m", "keelfs", "volume", "backup", "run", "--due", "--admin", admin]
         self._environment = dict(environment)
         self._ended = threading.Event()
         self._child: subprocess.Popen[str] | None = None

@@ -42,7 +42,13 @@ CHECKS: Final = (
     Check("mount", "unstored", facts.MountState, mount.unstored),
     Check("mount", "requests", facts.MountState, mount.requests),
     Check("mount", "mount-version", facts.MountState, mount.version),
-    Check("credentials", "certificate", facts.Certificate, credentials.certificate, "keelfs certs show FILE shows its content"),
+    Check(
+        "credentials",
+        "certificate",
+        facts.Certificate,
+        credentials.certificate,
+        "keelfs cluster certs show FILE shows its content",
+    ),
     Check("credentials", "key", facts.KeyFile, credentials.key, "put the key back, or name the right one with --tls-key"),
     Check("credentials", "token", facts.Token, credentials.token),
     Check("credentials", "grants", facts.Grants, credentials.grants),
@@ -84,7 +90,7 @@ def judge(observations: Sequence[facts.Observation]) -> list[Finding]:
 
 
 def exit_code(findings: Iterable[Finding]) -> ExitCode:
-    """As `keelfs cluster health`. Warnings do not count."""
+    """As `keelfs status --check`. Warnings do not count."""
     problems = [one.verdict for one in findings if one.verdict.status is Status.PROBLEM]
     return ExitCode.UNAVAILABLE if any(one.down for one in problems) else ExitCode.PARTIAL if problems else ExitCode.OK
 

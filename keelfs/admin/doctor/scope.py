@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.doctor.probe import Probe
 from keelfs.admin.node import local_plan, node_directory, node_settings
-from keelfs.admin.node.embedded import META
+from keelfs.admin.node.local_plan import META
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -107,7 +107,7 @@ def _lacks_credentials(mount: Mount, remote: Remote) -> bool:
 
 def _by_directory(directory: Path) -> tuple[list[Path], Remote]:
     """The data directories in it, and their cluster."""
-    if (plan := local_plan.load(directory)) is not None:
+    if (plan := local_plan.load(directory)) is not None and not plan.single:
         clients = tuple(parse_address(node.listen) for node in plan.nodes)
         remote = Remote(clients, tuple(plan.admin_addresses), plan.client_tls, insecure=False)
         places = [plan.data(node) for node in plan.nodes]
@@ -115,7 +115,7 @@ def _by_directory(directory: Path) -> tuple[list[Path], Remote]:
         places = [place for place in (directory / META, directory) if (place / "identity.json").exists()][:1]
         if not places:
             raise ClientError(
-                f"{directory} is neither on a KeelFS mount nor the directory of a server, 'keelfs up' or 'keelfs cluster up'. "
+                f"{directory} is neither on a KeelFS mount nor the directory of a server or of 'keelfs up'. "
                 "Name one of these or a keel:// URL, or nothing to check this machine",
                 exit_code=ExitCode.USAGE,
             )
@@ -153,7 +153,7 @@ def _data_directory(data: Path) -> DataDirectory:
 
 
 def _logs_of(data: Path) -> list[Path]:
-    """`keelfs up` and `keelfs cluster up` keep the logs beside the data directory."""
+    """`keelfs up` keeps the logs beside the data directory."""
     is_below = any(os.path.exists(data.parent / name) for name in ("address", local_plan.FILE_NAME))
     return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_below)]
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.background import tell_systemd
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.config.settings import token_environment
 from keelfs.fuseclient.takeover.holder import Holder, Plan
 
 if TYPE_CHECKING:
@@ -38,7 +39,8 @@ class HeldMount:
         self._run = run
         self._report = report
         self._on_ready = on_ready
-        self._environment = dict(os.environ)  # with systemd's socket, which a successor needs for its own successor
+        # With systemd's socket, which a successor needs for its own successor.
+        self._environment = os.environ | token_environment()
 
     def hold(self, directory: Path, *, attach: bool, fuse_fd: int) -> int:
         """Returns the exit code. Raises ClientError."""

@@ -109,6 +109,6 @@ def _connect(line: socket.socket, path: Path) -> None:
 
 def _turned_away(path: Path) -> ClientError:
     return ClientError(
-        f"the mount on {path} has closed the connection: it is ending, or has too many readers. Stop some `keelfs log`",
+        f"the mount on {path} has closed the connection: it is ending, or has too many readers. Stop some `keelfs client log`",
         exit_code=ExitCode.UNAVAILABLE,
     )

@@ -1,4 +1,4 @@
-"""`keelfs upgrade`: asks a mount's holder to start its successor."""
+"""`keelfs client upgrade`: asks a mount's holder to start its successor."""
 
 from __future__ import annotations
 

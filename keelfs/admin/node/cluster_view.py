@@ -280,7 +280,7 @@ def backup_trouble(one: VolumeBackup) -> str:
 
 WHAT_TO_DO: Final = (
     "The servers need credentials for the store in their environment (under systemd: /etc/keelfs/meta-NAME.env); "
-    "'keelfs backup run' tries again now; 'keelfs volume set URL --backup-interval 0' turns backups off"
+    "'keelfs volume backup run' tries again now; 'keelfs volume set URL --backup-interval 0' turns backups off"
 )
 
 

@@ -1,12 +1,18 @@
-"""What a cluster on one machine consists of, and where: `cluster.json` and everything beside it in one directory.
+"""What `keelfs up` runs in a directory, and where it keeps what. Ports are chosen once, so that URLs stay the same.
 
-DIR/cluster.json    names and ports of the nodes, made once, so that URLs stay the same
+DIR/objects/        file data of the volume `main`
+DIR/up.lock         locked by the running `keelfs up`; holds its process number
+DIR/*.log           one for each server; mount.log, up.log
+
+A single server, which uses the certificates of the user's own CA:
+DIR/address         its address
+DIR/meta/           its data directory
+
+A cluster:
+DIR/cluster.json    names and ports of the nodes
 DIR/certs/          ca, n1.., admin (for clients)
 DIR/keelfs.toml     KEELFS_CONFIG=DIR/keelfs.toml makes every command find this cluster
 DIR/n1/ ..          data directories
-DIR/n1.log ..       their logs; mount.log, up.log
-DIR/objects/        file data of the volume `main`
-DIR/up.lock         locked by the running `keelfs cluster up` or `keelfs up`; holds its process number
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.node import node_settings
-from keelfs.admin.node.embedded import META, VOLUME, free_ports
+from keelfs.admin.node.free_ports import free_port_pair, free_ports
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
@@ -30,11 +36,15 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TlsFiles
 from keelfs.client.volume_url import parse_address
+from keelfs.config.target import admin_address
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk
 from keelfs.tls.certificates import CA_NAME, CertificateError, make_missing
 from keelfs.tls.contexts import TlsFiles as NodeTlsFiles
 
+VOLUME: Final = "main"
+META: Final = "meta"
+ADDRESS: Final = "address"
 FILE_NAME: Final = "cluster.json"
 FORMAT: Final = 1
 SIZES: Final = (1, 3, 5)
@@ -56,6 +66,7 @@ class LocalNode:
 class LocalPlan:
     directory: Path
     nodes: tuple[LocalNode, ...]
+    single: bool = False  # one server that is no member of a cluster
 
     @property
     def authority(self) -> str:
@@ -90,7 +101,7 @@ class LocalPlan:
         return {"KEELFS_TLS_CA": str(files.ca), "KEELFS_TLS_CERT": str(files.cert), "KEELFS_TLS_KEY": str(files.key)}
 
     def data(self, node: LocalNode) -> Path:
-        return self.directory / node.name
+        return self.directory / (META if self.single else node.name)
 
     def log(self, node: LocalNode) -> Path:
         return self.directory / f"{node.name}.log"
@@ -101,42 +112,23 @@ class LocalPlan:
         return node_settings.complete(name=node.name, listen=node.listen, admin=node.admin, peer=node.peer, tls=tls)
 
 
-def plan(directory: Path, count: int | None) -> LocalPlan:
-    """The directory's plan; if it has none, a new one for `count` nodes. Raises ClientError."""
+def plan(directory: Path, count: int | None = None) -> LocalPlan:
+    """The directory's plan; if it has none, a new one for `count` nodes, or for a single server. Raises ClientError."""
+    if count not in (None, *SIZES):
+        raise ClientError("run 1, 3 or 5 nodes; an even number would not survive more failures", exit_code=ExitCode.USAGE)
     found = load(directory)
-    if found is None:
-        if (directory / META).exists():
-            raise ClientError(
-                f"{directory} holds the volume of 'keelfs up'. Start it with: {command('up', directory, 'MOUNTPOINT')}, or use "
-                "another directory for the cluster",
-                exit_code=ExitCode.USAGE,
-            )
-        if count not in SIZES:
-            sizes = ", ".join(map(str, SIZES[:-1])) + f" or {SIZES[-1]}"
-            raise ClientError(
-                f"a cluster has {sizes} nodes; an even number would not survive more failures", exit_code=ExitCode.USAGE
-            )
-        return _make(directory, count)
-    if count is not None and count != len(found.nodes):
-        raise ClientError(
-            f"{directory} holds a cluster of {len(found.nodes)} nodes; use that number, or another directory",
-            exit_code=ExitCode.USAGE,
-        )
-    return found
-
-
-def require_no_cluster(directory: Path) -> None:
-    """Check that `keelfs up` may use the directory. Raises ClientError if it holds a cluster, whose objects `up` would take for
-    those of a lost volume."""
-    if (directory / META).exists():  # the directory of `up` stays usable, even if an earlier release also put a plan there
-        return
-    found = load(directory)
+    # A new cluster would take the objects of a server in `meta` for those of a lost volume.
+    has = len(found.nodes) if found is not None else 1 if (directory / META).exists() else None
+    if has is not None and count not in (None, has):
+        holds = "a single server" if has == 1 else f"a cluster of {has} nodes"
+        raise ClientError(f"{directory} holds {holds}; leave --nodes out, or use another directory", exit_code=ExitCode.USAGE)
     if found is not None:
-        start = command("cluster", "up", len(found.nodes), directory, "--mount", "MOUNTPOINT")
-        raise ClientError(
-            f"{directory} holds a cluster of 'keelfs cluster up'. Start it with: {start}, or use another directory",
-            exit_code=ExitCode.USAGE,
-        )
+        return found
+    if count is not None and count > 1:
+        return make_cluster(directory, count)
+    address = f"127.0.0.1:{free_port_pair()}"
+    _write(directory, ADDRESS, f"{address}\n")
+    return _single(directory, address)
 
 
 def load(directory: Path) -> LocalPlan | None:
@@ -153,7 +145,7 @@ def load(directory: Path) -> LocalPlan | None:
         if not nodes:
             raise ValueError("no nodes")
     except FileNotFoundError:
-        return None
+        return _load_single(directory)
     except OSError as error:
         raise ClientError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -161,7 +153,22 @@ def load(directory: Path) -> LocalPlan | None:
     return LocalPlan(directory, nodes)
 
 
-def _make(directory: Path, count: int) -> LocalPlan:
+def _load_single(directory: Path) -> LocalPlan | None:
+    try:
+        address = (directory / ADDRESS).read_text(errors="replace").strip()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ClientError(f"cannot read {directory / ADDRESS}: {error.strerror}") from error
+    return _single(directory, address) if address else None
+
+
+def _single(directory: Path, address: str) -> LocalPlan:
+    return LocalPlan(directory, (LocalNode("server", address, admin_address(parse_address(address)), ""),), single=True)
+
+
+def make_cluster(directory: Path, count: int) -> LocalPlan:
+    """A new plan for a cluster, even of one node. Raises ClientError."""
     nodes = [
         LocalNode(f"n{number}", *(f"127.0.0.1:{port + offset}" for offset in range(_PORTS)))
         for number, port in enumerate(free_ports(count, _PORTS), 1)
@@ -198,7 +205,7 @@ def locked(directory: Path) -> Iterator[None]:
         until_s = time.monotonic() + ENDING_S
         while not _try_lock(fd):
             if time.monotonic() > until_s:
-                raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('stop', directory)}")
+                raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('down', directory)}")
             time.sleep(0.05)
         os.truncate(fd, 0)
         os.write(fd, f"{os.getpid()}\n".encode())

@@ -75,8 +75,8 @@ def check_settings(directory: Path, made: NodeSettings) -> None:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     if (principal.kind, principal.name) != ("node", made.name):
         raise ClientError(
-            f"{made.tls_cert} is the certificate of {principal}, not of node {made.name}; create one with 'keelfs certs node "
-            f"{made.name}'",
+            f"{made.tls_cert} is the certificate of {principal}, not of node {made.name}; create one with "
+            f"'keelfs cluster certs node {made.name}'",
             exit_code=ExitCode.USAGE,
         )
 

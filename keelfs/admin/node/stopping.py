@@ -1,6 +1,6 @@
-"""Stops what `keelfs up`, `keelfs cluster up` or `keelfs server` runs in a directory.
+"""Stops what `keelfs up` or `keelfs server` runs in a directory.
 
-Processes are found by the files that they have locked, so a reused process number does no harm. The mount and the server of an
+Processes are found by the files that they have locked, so a reused process number does no harm. The mount and the servers of an
 `up` that was killed are stopped as well.
 """
 
@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from keelfs.admin.mounting.unmounting import require_clean_end, unmount_and_store
-from keelfs.admin.node import cluster_up, local_plan
-from keelfs.admin.node.embedded import META, VOLUME
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.local_plan import META
+from keelfs.admin.node.processes import end
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
@@ -23,29 +23,28 @@ from keelfs.config.target import Mount, keelfs_mounts
 
 def stop(directory: Path) -> list[str]:
     """Stop everything and wait. Returns descriptions of what was stopped. Raises ClientError, also for other directories."""
-    if local_plan.load(directory) is not None:
-        return cluster_up.down(directory)
-    servers = {place: place / "state" / "keelfs.lock" for place in (directory, directory / META)}
-    if not any(lock.exists() for lock in servers.values()):
-        raise ClientError(
-            f"{directory} is not a directory of 'keelfs up', 'keelfs cluster up' or 'keelfs server'", exit_code=ExitCode.USAGE
-        )
+    plan = local_plan.load(directory)
+    places = [plan.data(node) for node in plan.nodes] if plan is not None else [directory, directory / META]
+    locks = {place: place / "state" / "keelfs.lock" for place in places}
+    if plan is None and not any(lock.exists() for lock in locks.values()):
+        raise ClientError(f"{directory} is not a directory of 'keelfs up' or 'keelfs server'", exit_code=ExitCode.USAGE)
     ended = []
     supervisor = local_plan.holder(directory / "up.lock")
     own = _children(supervisor) if supervisor is not None else ()
-    mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in _left_mounts(directory)}
+    mountpoints = [
+        mount.mountpoint for mount in keelfs_mounts() if plan is not None and _is_of(mount, VolumeUrl.parse(plan.url))
+    ]
+    mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in mountpoints}
     for mountpoint, pid in mounts.items():  # first: if one is in use, its programs would hang without the server
         if pid not in own:
             unmount_and_store(mountpoint)
             ended.append(f"the mount on {mountpoint}")
     if supervisor is not None:
-        cluster_up.end([supervisor])
-        ended.append("the mount and its server")
-    for place, lock in servers.items():
-        server = local_plan.holder(lock)
-        if server is not None:
-            cluster_up.end([server])
-            ended.append(f"the server in {place}")
+        end([supervisor])
+        ended.append("keelfs up and what it has started")
+    servers = {place: pid for place, lock in locks.items() if (pid := local_plan.holder(lock)) is not None}
+    end(servers.values())
+    ended += [f"the server in {place}" for place in servers]
     for mountpoint, pid in mounts.items():
         if pid is not None:
             require_clean_end(pid, mountpoint)
@@ -58,17 +57,10 @@ def _children(process: int) -> Sequence[int]:
     return ()
 
 
-def _left_mounts(directory: Path) -> list[Path]:
-    """Mounts of the volume that `keelfs up` keeps in the directory."""
-    with contextlib.suppress(OSError):
-        url = VolumeUrl.parse(f"keel://{(directory / 'address').read_text().strip()}/{VOLUME}")
-        return [mount.mountpoint for mount in keelfs_mounts() if _is_of(mount, url)]
-    return []
-
-
 def _is_of(mount: Mount, volume: VolumeUrl) -> bool:
     """Whether the mount belongs to this volume. Its source is what the user typed, and need not be a URL."""
     try:
-        return replace(VolumeUrl.parse(mount.source), subdir=b"") == volume
+        url = VolumeUrl.parse(mount.source)
     except ClientError:
         return False
+    return url.volume == volume.volume and set(url.addresses) <= set(volume.addresses)

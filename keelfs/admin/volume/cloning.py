@@ -127,7 +127,7 @@ async def wait_until_seen(target: Place, ino: int) -> None:
 
 async def _connect(source: Place, target: Place, access: Access) -> MetaClient:
     """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
-    name = f"{socket.gethostname()}: keelfs clone (process {os.getpid()})"
+    name = f"{socket.gethostname()}: keelfs file clone (process {os.getpid()})"
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
     try:
         return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0))

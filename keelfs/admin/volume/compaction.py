@@ -288,7 +288,9 @@ async def compact(
         meta = await MetaClient.connect(url, client, access=access, timeouts=Timeouts(full_s=0.0))
         stack.push_async_callback(meta.close)
         if reencrypt and meta.settings.encryption is None:
-            raise ClientError(f"volume {volume.volume} is not encrypted; use `keelfs key enable`", exit_code=ExitCode.USAGE)
+            raise ClientError(
+                f"volume {volume.volume} is not encrypted; use `keelfs volume key enable`", exit_code=ExitCode.USAGE
+            )
         keyring = await unlocked_keyring(meta, keys)
         store, parts = await _prepare(volume, meta, stack, keyring)
         keyless = Digesting if digests else Compaction

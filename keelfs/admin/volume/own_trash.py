@@ -42,7 +42,7 @@ def opened(url: VolumeUrl, access: Access) -> Iterator[OwnTrash]:
 
 async def _connect(url: VolumeUrl, access: Access) -> tuple[MetaClient, bytes]:
     """Attach at the deepest directory of the URL that still exists. Returns its path too."""
-    name = f"{socket.gethostname()}: keelfs restore (process {os.getpid()})"
+    name = f"{socket.gethostname()}: keelfs trash (process {os.getpid()})"
     while True:
         try:
             return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir

@@ -1,4 +1,4 @@
-"""`keelfs backup run|list|restore`: volumes' metadata, saved beside their data."""
+"""`keelfs volume backup run|list|restore`: volumes' metadata, saved beside their data."""
 
 from __future__ import annotations
 
@@ -15,14 +15,12 @@ from keelfs.admin_client import asked
 from keelfs.base.console import advise_fsck, byte_progress, command, emit_json, emit_table, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ReachingCommands
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import volume_of
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
-
-app = ReachingCommands(help="Back up and restore the metadata of volumes.", no_args_is_help=True)
 
 
 @contextmanager
@@ -37,7 +35,6 @@ def describe(one: backups.Backup) -> dict[str, Any]:
     return asdict(one)
 
 
-@app.command("run")
 def run(
     url: Annotated[str, typer.Argument(metavar="[URL]", help="A volume, or a server for all of its volumes.")] = "",
     due: Annotated[
@@ -82,7 +79,6 @@ def run(
         raise typer.Exit(ExitCode.PARTIAL if made else ExitCode.FAILURE)
 
 
-@app.command("list")
 def list_backups(
     source: Annotated[
         str, typer.Argument(metavar="URL|PATH|STORE", help="A volume, or an object store, which needs no server.")
@@ -109,7 +105,6 @@ def list_backups(
     emit_table("", ("volume", "backup", "created", "files", "data", "size"), rows)
 
 
-@app.command("restore")
 def restore(
     store: Annotated[
         str, typer.Argument(metavar="STORE", help="Object store with the data and its backups: file:///... or s3://...")
@@ -119,7 +114,7 @@ def restore(
         str, typer.Option(help="Name of the volume that was backed up.", show_default="the new volume's name")
     ] = "",
     backup: Annotated[
-        str, typer.Option(help="The backup to restore, as `keelfs backup list` shows it.", show_default="the newest")
+        str, typer.Option(help="The backup to restore, as `keelfs volume backup list` shows it.", show_default="the newest")
     ] = "",
     take_over: Annotated[
         bool,
@@ -143,7 +138,7 @@ def restore(
         if not fitting:
             missing = backup or f"of volume {wanted!r}"
             raise ClientError(
-                f"{store} holds no backup {missing}; 'keelfs backup list {store}' shows what it holds",
+                f"{store} holds no backup {missing}; 'keelfs volume backup list {store}' shows what it holds",
                 exit_code=ExitCode.NO_VOLUME,
             )
         chosen = fitting[-1]

@@ -1,4 +1,4 @@
-"""`keelfs bench`: how fast a directory is, by plain system calls on it, so that any file system can be compared.
+"""`keelfs client bench`: how fast a directory is, by plain system calls on it, so that any file system can be compared.
 
 Every figure is taken by the wall clock around the calls; writes end with fsync. The kernel's caches are not dropped: a read
 after a write is what a program that just wrote would see. (Comparisons with cold caches and peers are in bench/.)

@@ -1,10 +1,10 @@
-"""The options of the block cache and its group, which `keelfs mount` and `keelfs cache` share."""
+"""The options of the block cache and its group, which `keelfs mount` and `keelfs client cache` share."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, ClassVar
 
 import typer
 
@@ -16,7 +16,9 @@ from keelfs.protos.group_limits import WEIGHT_MAX
 
 @dataclass(frozen=True, slots=True)
 class CacheOptions:
-    """For a command with `@grouped`. The methods raise ClientError or typer.BadParameter."""
+    """The methods raise ClientError or typer.BadParameter."""
+
+    heading: ClassVar[str] = "Block cache"
 
     cache_dir: Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")] = ""
     cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = ""
@@ -49,6 +51,3 @@ class CacheOptions:
     def group(self) -> GroupSettings | None:
         timeout_s = parse_duration(self.group_timeout)
         return GroupSettings.given(self.cache_group, self.group_weight, self.group_listen, timeout_s, self.limit_bytes())
-
-
-DEFAULT_CACHE: Final = CacheOptions()

@@ -1,4 +1,4 @@
-"""`keelfs certs make|init|node|client|renew|add-ca|reissue|drop-ca|show`."""
+"""`keelfs cluster certs make|init|node|client|renew|add-ca|reissue|drop-ca|show`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
     from keelfs.tls.certificates import Description
 
-app = typer.Typer(help="Create, renew and show certificates.", no_args_is_help=True)
 
 DirectoryOption = Annotated[Path, typer.Option("--dir", help="Directory of the CA, where the new files are written.")]
 HostOption = Annotated[
@@ -29,7 +28,6 @@ CaArgument = Annotated[Path, typer.Argument(metavar="DIR", help="Directory of th
 DAYS = 1826
 
 
-@app.command("make")
 def make(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for the files; created if missing.")],
     nodes: Annotated[str, typer.Option(help="Names of the nodes, separated by commas.")] = "n1,n2,n3",
@@ -46,7 +44,6 @@ def make(
         _tell(path)
 
 
-@app.command("init")
 def init(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for ca.crt and ca.key; created if missing.")],
     days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652,
@@ -58,7 +55,6 @@ def init(
         _tell(make_ca(directory, days=days))
 
 
-@app.command("node")
 def node(
     name: Annotated[str, typer.Argument(help="Name of the node in the cluster.")],
     host: HostOption,
@@ -72,7 +68,6 @@ def node(
         _tell(make_node(directory, name, _names(",".join(host)), days=days))
 
 
-@app.command("client")
 def client(
     name: Annotated[str, typer.Argument(help="Name of the client, such as a machine or a person.")],
     directory: DirectoryOption = Path(),
@@ -87,7 +82,6 @@ def client(
         say(f"it allows nothing until {name} has a grant: keelfs grant add {name} keel://HOST/VOLUME[/DIRECTORY]")
 
 
-@app.command("renew")
 def renew(
     paths: Annotated[
         list[Path], typer.Argument(metavar="FILE...", help="Certificates of nodes or clients, in the directory of the CA.")
@@ -104,7 +98,6 @@ def renew(
             say(f"renewed {path} and {path.with_suffix('.key').name}")
 
 
-@app.command("add-ca")
 def add_ca(
     directory: CaArgument, days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652
 ) -> None:
@@ -114,11 +107,10 @@ def add_ca(
     with _refusals():
         name = ca_rotation.add_ca(directory, days=days)
     say(f"{directory / 'ca.crt'} holds the old CA and the new one, {name}")
-    say("next: copy ca.crt to every node, mirror and client; 'keelfs cluster status' shows which nodes trust the new CA")
-    say(f"then run: keelfs certs reissue {directory}")
+    say("next: copy ca.crt to every node, mirror and client; 'keelfs status' shows which nodes trust the new CA")
+    say(f"then run: keelfs cluster certs reissue {directory}")
 
 
-@app.command("reissue")
 def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
     """Replace the CA, step 2: renew all certificates with the new CA."""
     from keelfs.tls import ca_rotation
@@ -127,10 +119,9 @@ def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
         for path in ca_rotation.reissue(directory, days=days):
             say(f"renewed {path} and {path.with_suffix('.key').name}")
     say("next: copy each NAME.crt and NAME.key to its node or client, and create new tokens")
-    say(f"when 'keelfs cluster status' shows that nothing uses the old CA, run: keelfs certs drop-ca {directory}")
+    say(f"when 'keelfs status' shows that nothing uses the old CA, run: keelfs cluster certs drop-ca {directory}")
 
 
-@app.command("drop-ca")
 def drop_ca(directory: CaArgument) -> None:
     """Replace the CA, step 3: stop trusting the old CA."""
     from keelfs.tls import ca_rotation
@@ -141,7 +132,6 @@ def drop_ca(directory: CaArgument) -> None:
     say("next: copy ca.crt to every node, mirror and client; the nodes then end all connections of the old CA")
 
 
-@app.command("show")
 def show(
     path: Annotated[Path, typer.Argument(help="Certificate file, or a directory of them.")] = Path(),
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,

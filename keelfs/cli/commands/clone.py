@@ -1,4 +1,4 @@
-"""`keelfs clone`: a copy of a file or a whole tree that shares its data."""
+"""`keelfs file clone`: a copy of a file or a whole tree that shares its data."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from keelfs.base.console import command, counted, emit_fields, emit_json, err, f
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.cli.commands.trash import EMPTY_TRASH
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
@@ -91,7 +91,7 @@ def _run(target: str, start: Start, dry_run: bool, **rewrite: bool) -> Report:
 
 
 def _backup_command(url: VolumeUrl) -> str:
-    return command("backup", "run", dataclasses.replace(url, subdir=b""))
+    return command("volume", "backup", "run", dataclasses.replace(url, subdir=b""))
 
 
 def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
@@ -104,7 +104,7 @@ def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
     try:
         with asked(str(url), admin_at, target) as client:
             if client.mirror_status().mirrors:
-                fail("no new backup was made, because this is a mirror; run 'keelfs backup run' at its source now")
+                fail("no new backup was made, because this is a mirror; run 'keelfs volume backup run' at its source now")
                 return None
             for done in backup_rounds.run(client, client.now_s(), names=frozenset({url.volume}), due_only=False):
                 if done.made is not None:

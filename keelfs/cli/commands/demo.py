@@ -20,12 +20,10 @@ from typing import Annotated, Final
 
 import typer
 
-from keelfs.admin.node.embedded import Embedded
-from keelfs.admin_client import admin
-from keelfs.base.console import out, size_text
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.supervisor import Supervisor
+from keelfs.base.console import out, say, size_text
 from keelfs.base.errors import ClientError
-from keelfs.client.volume_url import parse_address
-from keelfs.config.target import admin_address
 
 _SKIP: Final = {
     ".git",
@@ -65,7 +63,7 @@ def _demonstrate(directory: Path) -> None:
         raise ClientError(f"{directory} holds an earlier demonstration; remove it, or choose another directory")
     with step(f"copy {source_tree()}, to compare with later"):
         unpack(source_tree(), source)  # somebody may be working on the tree itself
-    with Embedded(directory / "keelfs", mountpoint) as running:
+    with Supervisor(local_plan.plan(directory / "keelfs"), mountpoint, say) as running:
         with step("start a metadata server, create a volume, mount it"):
             running.start()
         tree = mountpoint / "tree"
@@ -78,10 +76,8 @@ def _demonstrate(directory: Path) -> None:
         with step("sqlite on the mount: 1,000 rows in WAL mode"):
             sqlite_rows(mountpoint / "demo.db")
         with step("unmount, stop the server, start both again"):
-            running.unmount()
-            running.stop_server()
-            running.start_server()
-            running.start_mount()
+            running.stop()
+            running.start()
         with step("compare again"):
             compare(source, tree)
             sqlite_check(mountpoint / "demo.db")
@@ -166,10 +162,10 @@ def call(command: list[str], stdin: object = None) -> None:
         raise ClientError(f"{command[0]} failed with {done.returncode}: {done.stderr.strip()[-500:]}")
 
 
-def show_status(running: Embedded) -> None:
+def show_status(running: Supervisor) -> None:
     """What `keelfs status` would say, in three lines."""
-    with admin(admin_address(parse_address(running.address))) as client:
+    with running.admin() as client:
         status = client.status()
         (volume,) = client.volumes()
-    out.print(f"  {running.url}: {volume.inodes_used} inodes, {size_text(volume.bytes_used)}")
+    out.print(f"  {running.plan.url}: {volume.inodes_used} inodes, {size_text(volume.bytes_used)}")
     out.print(f"  server: {status.role}, log index {status.index_applied}, {size_text(status.rss_bytes)} of memory")

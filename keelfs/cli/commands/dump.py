@@ -1,4 +1,4 @@
-"""`keelfs dump` and `keelfs load`: a volume's metadata as a file, and a volume from such a file."""
+"""`keelfs volume dump` and `keelfs volume load`: a volume's metadata as a file, and a volume from such a file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keelfs.admin_client import asked
 from keelfs.base.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
 
@@ -33,7 +33,9 @@ def dump(
         _show(target, verify, as_json)
         return
     if not file:
-        raise ClientError("FILE is missing; write 'keelfs dump TARGET FILE', with - for stdout", exit_code=ExitCode.USAGE)
+        raise ClientError(
+            "FILE is missing; write 'keelfs volume dump TARGET FILE', with - for stdout", exit_code=ExitCode.USAGE
+        )
     url, path = volume_path(target)
     with asked(str(url), admin_at, target) as client:
         pieces = client.dump(url.volume, path)

@@ -7,10 +7,9 @@ import os
 import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from typer.core import TyperCommand
 
 from keelfs.admin_client import admin, asked
 from keelfs.base.console import byte_progress, emit_json, fail, fail_by_bug, say, show, size_text
@@ -25,18 +24,6 @@ if TYPE_CHECKING:
 
     from keelfs.admin.fsck.findings import Findings
     from keelfs.admin.fsck.source import Source
-
-
-class FsckCommand(TyperCommand):
-    """A command whose wrong usage ends with the exit code of fsck(8)."""
-
-    def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
-        try:
-            return super().make_context(info_name, args, parent, **extra)
-        except Exception as error:  # typer does not export the class of its usage errors
-            if getattr(error, "exit_code", None) == ExitCode.USAGE:
-                vars(error)["exit_code"] = int(FsckExitCode.USAGE)
-            raise
 
 
 @contextlib.contextmanager

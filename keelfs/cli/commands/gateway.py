@@ -14,12 +14,10 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.cli.commands.connection import ReachingCommands, grouped, with_key, with_token
+from keelfs.cli.command import Group
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.metaserver.config import ServerError, is_loopback, split_address
-
-app = ReachingCommands(help="Serve a volume over S3 or WebDAV, without a mount.", no_args_is_help=True)
 
 _Url = Annotated[str, typer.Argument(help="The directory to serve: keel://host/volume[/path].")]
 
@@ -37,20 +35,12 @@ _Listen = Annotated[str, typer.Option("--listen", help="Address for clients, hos
 _NAMES: Final = {"s3": "S3", "webdav": "WebDAV"}
 
 
-@app.command("s3")
-@with_token
-@with_key
-@grouped
-def s3(url: _Url, options: Options, address: _Listen = "127.0.0.1:7440") -> None:
+def s3(url: _Url, options: Group[Options], address: _Listen = "127.0.0.1:7440") -> None:
     """Serve a directory over S3, until Ctrl-C. Its subdirectories are the buckets."""
     _serve("s3", url, address, options)
 
 
-@app.command("webdav")
-@with_token
-@with_key
-@grouped
-def webdav(url: _Url, options: Options, address: _Listen = "127.0.0.1:7441") -> None:
+def webdav(url: _Url, options: Group[Options], address: _Listen = "127.0.0.1:7441") -> None:
     """Serve a directory over WebDAV, until Ctrl-C."""
     _serve("webdav", url, address, options)
 

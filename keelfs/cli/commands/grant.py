@@ -17,16 +17,15 @@ from keelfs.base.console import counted, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ReachingCommands, ServerArgument, grouped
+from keelfs.cli.command import Group
 from keelfs.cli.commands.grant_terms import Terms
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.cli.commands.status import show_sessions
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import is_path, volume_path
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Mode, Role
 from keelfs.protos import admin_pb2
-
-app = ReachingCommands(help="Say who may mount and administer what.", no_args_is_help=True)
 
 NameArgument = Annotated[str, typer.Argument(help="Name in the client's certificate; node:NAME for a node of a mirror.")]
 TargetArgument = Annotated[
@@ -35,14 +34,12 @@ TargetArgument = Annotated[
 AllVolumesOption = Annotated[bool, typer.Option("--all-volumes", help="The mount grant is for every volume of the server.")]
 
 
-@app.command("add")
-@grouped
 def add(
     name: NameArgument,
     target: TargetArgument = "",
     role: Annotated[Role, typer.Option(help="All roles but mount apply to the whole cluster.")] = Role.MOUNT,
     *,
-    terms: Terms,
+    terms: Group[Terms],
     quotas: Annotated[bool, typer.Option("--quotas", help="May set the quotas of directories below its own.")] = False,
     sessions: Annotated[int, typer.Option(min=0, help="Most sessions at a time; 0 = the server's default.")] = 0,
     expires: Annotated[str, typer.Option(help="A duration such as 30d, or a date such as 2030-01-31 (UTC).")] = "",
@@ -68,7 +65,6 @@ def add(
         say(f"warning: {warning}")
 
 
-@app.command("list")
 def list_grants(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List all grants."""
     with asked(server, admin_at) as client:
@@ -79,7 +75,6 @@ def list_grants(server: ServerArgument = "", admin_at: AdminOption = "", as_json
         _show(found)
 
 
-@app.command("show")
 def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show the grants and sessions of a name. Every client may show its own."""
     with asked(server, admin_at) as client:
@@ -93,7 +88,6 @@ def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption 
         show_sessions(reply.sessions)
 
 
-@app.command("revoke")
 def revoke(
     name: NameArgument,
     target: TargetArgument = "",

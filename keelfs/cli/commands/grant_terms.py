@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import typer
 
@@ -16,7 +16,9 @@ from keelfs.core.errors import FsError
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """For a command with `@grouped`."""
+    """What a grant or a token allows."""
+
+    heading: ClassVar[str] = "Terms"
 
     mode: Annotated[Mode, typer.Option("--mode", help="What may be done with files.")] = Mode.READ_WRITE
     users: Annotated[

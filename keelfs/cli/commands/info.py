@@ -1,4 +1,4 @@
-"""`keelfs info`: an inode's attributes, and where its data is: chunks, slices, objects."""
+"""`keelfs file info`: an inode's attributes, and where its data is: chunks, slices, objects."""
 
 from __future__ import annotations
 

@@ -1,12 +1,11 @@
-"""`keelfs key create|enable|rotate`: the keys of encrypted volumes."""
+"""`keelfs volume key create|enable|rotate`: the keys of encrypted volumes."""
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -16,24 +15,17 @@ from keelfs.base.console import command, say
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.connection import AdminOption, reaching, with_key
+from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.cli.commands.volume import UrlArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.runtime_dir import runtime_dir
-from keelfs.config.settings import settings
+from keelfs.config.settings import overriding_options, settings
 from keelfs.objects.cipher import new_key
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource, key_id
 from keelfs.objects.volume_settings import VolumeSettings
 
-app = typer.Typer(help="Create and rotate the keys of encrypted volumes.", no_args_is_help=True)
 
-
-def _with_options(name: str) -> Callable[[Callable[..., None]], Any]:
-    return lambda function: app.command(name)(reaching(with_key(function)))
-
-
-@app.command("create")
 def create(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")],
     add: Annotated[bool, typer.Option("--add", help="Put the new key before those in an existing file.")] = False,
@@ -66,7 +58,6 @@ def _write(path: Path, text: bytes) -> None:
         os.fsync(file.fileno())
 
 
-@_with_options("enable")
 def enable(
     url: UrlArgument,
     reencrypt: Annotated[bool, typer.Option("--reencrypt", help="Also encrypt the existing data, in the background.")] = False,
@@ -76,7 +67,6 @@ def enable(
     _change(url, admin_at, enables=True, reencrypt=reencrypt)
 
 
-@_with_options("rotate")
 def rotate(
     url: UrlArgument,
     reencrypt: Annotated[
@@ -98,9 +88,9 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
         old = found.encryption or Encryption()
         if enables == bool(old.data_keys):
             state, other = ("encrypted already", "rotate") if enables else ("not encrypted", "enable")
-            raise ClientError(f"volume {name} is {state}; use `keelfs key {other}`", exit_code=ExitCode.USAGE)
+            raise ClientError(f"volume {name} is {state}; use `keelfs volume key {other}`", exit_code=ExitCode.USAGE)
         if old.key_id == key_id(keys[0]) and not reencrypt:
-            why = f"the first key in {source} is the volume's key already; add a new one with `keelfs key create --add`"
+            why = f"the first key in {source} is the volume's key already; add a new one with `keelfs volume key create --add`"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         new = old.rotated(keys, source, found.objects(name) if enables or reencrypt else None)
         client.set_volume(name, json.dumps({"encryption": new.describe()}))
@@ -108,7 +98,7 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
     rewrite = ["compact", str(VolumeUrl(VolumeUrl.parse(url).addresses, name, b"")), "--reencrypt"]
     if reencrypt:
         log = runtime_dir() / f"reencrypt-{name}.log"
-        pid = start_in_background([*rewrite, *(["--admin", admin_at] if admin_at else [])], log)
+        pid = start_in_background([*rewrite, *overriding_options(), *(["--admin", admin_at] if admin_at else [])], log)
         say(f"process {pid} rewrites the data (log {log}); to see what is left: {command(*rewrite, '--dry-run')}")
     elif enables:
         say(f"existing data stays plain; to encrypt it, run this with the key: {command(*rewrite)}")

@@ -17,9 +17,10 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_size
-from keelfs.cli.commands import changelog
+from keelfs.cli.command import Group
+from keelfs.cli.commands import watch
 from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.settings import settings
 
 if TYPE_CHECKING:
@@ -46,7 +47,6 @@ VolumeOption = Annotated[
     typer.Option("--volume", metavar="VOLUME", help="Mirror only this volume. May be repeated."),
 ]
 
-app = typer.Typer(help="Create and manage mirrors of a cluster.", no_args_is_help=True)
 
 ReportOption = Annotated[
     str,
@@ -76,12 +76,10 @@ def _source_of(data: Path) -> str:
     return at.through or at.source
 
 
-@app.command("create")
-@grouped
 def create(
     data: DataOption,
     source: Annotated[str, typer.Option(help="Cluster to mirror, or a mirror of it: keel:// URL or host:port of a node.")] = "",
-    at: NodeAddresses = NO_NODE,
+    at: Group[NodeAddresses] = NO_NODE,
     *,
     volume: VolumeOption = None,
     store: Annotated[str, typer.Option(help="Object store for the mirror's own copy of the data.")] = "",
@@ -91,7 +89,7 @@ def create(
         str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
     ] = "",
     replace: Annotated[bool, typer.Option("--replace", help="Rebuild an existing mirror. Its old directory is kept.")] = False,
-    access: NodeAccess,
+    access: Group[NodeAccess],
 ) -> None:
     """Create a mirror. An empty directory becomes its first node, with a copy of the source's metadata."""
     from keelfs.admin.mirror import mirroring
@@ -146,8 +144,6 @@ def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
     return f"{'halted' if reply.halted else 'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
 
 
-@app.command("status")
-@reaching
 def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show how far a mirror is behind its source. Elsewhere: which cluster owns the data."""
     with asked(server, admin_at) as client:
@@ -193,8 +189,6 @@ def _data(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
         yield "copying", reply.data_trouble
 
 
-@app.command("store")
-@reaching
 def set_store(
     store: Annotated[str, typer.Argument(metavar="STORE", help="s3://... or file:///...; none = use the source's store.")],
     server: ServerArgument = "",
@@ -218,8 +212,6 @@ def set_store(
     )
 
 
-@app.command("copy")
-@reaching
 def copy(
     server: ServerArgument = "",
     rate: Annotated[str, typer.Option(help="Largest copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
@@ -259,8 +251,6 @@ def describe_mirror(one: changelog_pb2.KnownMirror) -> dict[str, Any]:
     return {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields}
 
 
-@app.command("list")
-@reaching
 def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the mirrors of a cluster."""
     with asked(server, admin_at) as client:
@@ -289,8 +279,6 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
         )
 
 
-@app.command("forget")
-@reaching
 def forget(
     mirror: Annotated[
         str, typer.Argument(help="ID of the mirror's cluster, or its first characters, as `keelfs mirror list` shows it.")
@@ -303,8 +291,6 @@ def forget(
         say(f"deleted data is no longer kept for mirror {client.forget_mirror(mirror)}")
 
 
-@app.command("promote")
-@reaching
 def promote(
     server: ServerArgument = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
@@ -363,8 +349,6 @@ def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
     return f"The source {reply.source} stops accepting writes, and this mirror accepts them once it has all changes. Promote?"
 
 
-@app.command("follow")
-@reaching
 def follow(
     source: Annotated[str, typer.Option(help="Cluster that took over: keel:// URL or host:port of a node.")],
     server: ServerArgument = "",
@@ -382,8 +366,6 @@ def follow(
     say(f"the mirror follows {addresses}, from index {index}")
 
 
-@app.command("lost")
-@reaching
 def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show the changes that were lost in a takeover. The replaced source had acknowledged them."""
     with asked(server, admin_at) as client:
@@ -403,7 +385,7 @@ def _tell_lost(client: AdminClient, report: Path | None, *, as_json: bool = Fals
     try:
         for change in lost_changes.find(client, standing):
             count += 1
-            text = json.dumps(change.as_json()) if as_json or file is not None else changelog.line(change)
+            text = json.dumps(change.as_json()) if as_json or file is not None else watch.line(change)
             print(text, file=file)
     finally:
         if file is not None:
@@ -413,14 +395,12 @@ def _tell_lost(client: AdminClient, report: Path | None, *, as_json: bool = Fals
     return count
 
 
-@app.command("demote")
-@grouped
 def demote(
     data: DataOption,
-    at: NodeAddresses = NO_NODE,
+    at: Group[NodeAddresses] = NO_NODE,
     *,
     report: ReportOption = "",
-    access: NodeAccess,
+    access: Group[NodeAccess],
 ) -> None:
     """Turn a replaced source into a mirror of the new owner. Its server must run; the command stops it."""
     from keelfs.admin.mirror import lost_changes, mirroring

@@ -1,4 +1,4 @@
-"""`keelfs mount`, `keelfs umount`, `keelfs upgrade` and `keelfs install-mount-helper`."""
+"""`keelfs mount`, `keelfs umount` and `keelfs client upgrade|install-mount-helper`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from keelfs.base.background import Ready, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration, parse_size
-from keelfs.cli.commands.cache_options import DEFAULT_CACHE, CacheOptions
-from keelfs.cli.commands.connection import MetricsOption, grouped
+from keelfs.cli.command import Group
+from keelfs.cli.commands.cache_options import CacheOptions
+from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.mounted import MountRecord, log_path, socket_path, state_path, statistics_socket_path
-from keelfs.config.settings import TOKEN_VARIABLE, settings
+from keelfs.config.settings import settings, token_environment
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
+#: Headings in `--help`.
+_CACHING, _SQUASH, _TAKEOVER = "Memory and consistency", "Squashed users", "Takeover"
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
@@ -45,34 +47,80 @@ KernelOptions = Annotated[
     list[str], typer.Option("-o", help="Mount options, separated by commas, such as ro,noexec. May be repeated.")
 ]
 AttrCacheOption = Annotated[
-    str, typer.Option("--attr-cache", "--attr-timeout", help="How long the kernel caches attributes.", show_default="1s")
+    str,
+    typer.Option(
+        "--attr-cache",
+        "--attr-timeout",
+        help="How long the kernel caches attributes.",
+        rich_help_panel=_CACHING,
+        show_default="1s",
+    ),
 ]
 EntryCacheOption = Annotated[
-    str, typer.Option("--entry-cache", "--entry-timeout", help="How long the kernel caches names.", show_default="1s")
+    str,
+    typer.Option(
+        "--entry-cache",
+        "--entry-timeout",
+        help="How long the kernel caches names.",
+        rich_help_panel=_CACHING,
+        show_default="1s",
+    ),
 ]
 DirCacheOption = Annotated[
-    str, typer.Option(help="How long the kernel caches directory listings; 0 = not at all.", show_default="0s")
+    str,
+    typer.Option(
+        help="How long the kernel caches directory listings; 0 = not at all.", rich_help_panel=_CACHING, show_default="0s"
+    ),
 ]
 OpenCacheOption = Annotated[
-    str, typer.Option(help="How long to trust the open cache where the server does not guard it.", show_default="0s")
+    str,
+    typer.Option(
+        help="How long to trust the open cache where the server does not guard it.", rich_help_panel=_CACHING, show_default="0s"
+    ),
 ]
 PassthroughOption = Annotated[
-    str, typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0")
+    str,
+    typer.Option(
+        metavar="SIZE",
+        help="Disk space for copies that the kernel reads directly; 0 = none.",
+        rich_help_panel=_CACHING,
+        show_default="0",
+    ),
 ]
 ConsistencyOption = Annotated[
-    str, typer.Option(help="Consistency of reads at a mirror: local, session or strong.", show_default="session")
+    str,
+    typer.Option(
+        help="Consistency of reads at a mirror: local, session or strong.", rich_help_panel=_CACHING, show_default="session"
+    ),
 ]
 TraceOption = Annotated[
-    str, typer.Option(metavar="DURATION", help="Trace operations that take at least this long.", show_default="off")
+    str,
+    typer.Option(
+        metavar="DURATION",
+        help="Trace operations that take at least this long.",
+        rich_help_panel=LogOptions.heading,
+        show_default="off",
+    ),
 ]
 TakeoverOption = Annotated[
-    bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
+    bool,
+    typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.", rich_help_panel=_TAKEOVER),
 ]
 NoPrefetchOption = Annotated[
-    bool, typer.Option("--no-prefetch", help="Do not load whole models and directories of samples ahead of their readers.")
+    bool,
+    typer.Option(
+        "--no-prefetch",
+        help="Do not load whole models and directories of samples ahead of their readers.",
+        rich_help_panel=_CACHING,
+    ),
 ]
-StateDirOption = Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")]
-AttachOption = Annotated[bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")]
+StateDirOption = Annotated[
+    str, typer.Option(help="Directory of the takeover journal; implies --takeover.", rich_help_panel=_TAKEOVER)
+]
+AttachOption = Annotated[
+    bool,
+    typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.", rich_help_panel=_TAKEOVER),
+]
 
 
 def mountpoint_argument(text: str) -> Any:
@@ -83,7 +131,7 @@ def mountpoint_argument(text: str) -> Any:
 def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) -> None:
     """Run `keelfs ARGUMENTS`, which mounts `url`; returns when it answers. Raises ClientError."""
     log = log_path(mountpoint)
-    pid = start_in_background(arguments, log)
+    pid = start_in_background(arguments, log, token_environment())
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
 
 
@@ -101,15 +149,17 @@ def _squash(who: str, anon_uid: int, anon_gid: int) -> Squash:
     return Squash(who, anon_uid, anon_gid)
 
 
-@grouped
 def mount(
     url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
     mountpoint: Annotated[Path, mountpoint_argument("Empty directory.")],
+    *,
     background: BackgroundOption = False,
     options: KernelOptions = [],  # noqa: B006
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
-    cache: CacheOptions = DEFAULT_CACHE,
-    buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = "",
+    cache: Group[CacheOptions],
+    buffer_size: Annotated[
+        str, typer.Option(help="Memory for write buffers and read-ahead.", rich_help_panel=_CACHING, show_default="300MiB")
+    ] = "",
     no_prefetch: NoPrefetchOption = False,
     passthrough: PassthroughOption = "",
     attr_cache: AttrCacheOption = "",
@@ -117,17 +167,22 @@ def mount(
     dir_cache: DirCacheOption = "",
     open_cache: OpenCacheOption = "",
     consistency: ConsistencyOption = "",
-    squash: Annotated[str, typer.Option(help="Users to squash: none, root or all.", show_default="none")] = "",
-    anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
-    anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534,
+    squash: Annotated[
+        str, typer.Option(help="Users to squash: none, root or all.", rich_help_panel=_SQUASH, show_default="none")
+    ] = "",
+    anon_uid: Annotated[
+        int, typer.Option(help="User ID of squashed users.", rich_help_panel=_SQUASH, min=0, max=2**32 - 2)
+    ] = 65534,
+    anon_gid: Annotated[
+        int, typer.Option(help="Group ID of squashed users.", rich_help_panel=_SQUASH, min=0, max=2**32 - 2)
+    ] = 65534,
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
     takeover: TakeoverOption = False,
     state_dir: StateDirOption = "",
     attach: AttachOption = False,
     metrics: MetricsOption = "",
     trace_slow: TraceOption = "",
-    log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
-    log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
+    logs: Group[LogOptions],
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
     fuse_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
@@ -135,10 +190,10 @@ def mount(
     parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
     if background:
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
-        mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if TOKEN_VARIABLE in os.environ else [])])
+        mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if token_environment() else [])])
         return
     defaults = settings()
-    configure_logs(log_level or defaults.log_level, log_format or defaults.log_format, None)
+    logs.configure()
 
     from keelfs.fuseclient.mount import MountConfig
 

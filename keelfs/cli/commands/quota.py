@@ -8,7 +8,7 @@ import pwd
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import astuple, dataclass
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import typer
 
@@ -17,12 +17,11 @@ from keelfs.base.console import age_text, byte_progress, emit_fields, emit_json,
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ReachingCommands, grouped
+from keelfs.cli.command import Group
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import place_of
 from keelfs.core.model import implied_inodes
 from keelfs.protos import admin_pb2
-
-app = ReachingCommands(help="Set and show limits of directories and users.", no_args_is_help=True)
 
 #: The number for the default limits of users and groups.
 NEW: Final = 2**32 - 1
@@ -39,6 +38,8 @@ TargetArgument = Annotated[
 @dataclass(frozen=True, slots=True)
 class Whose:
     """The options that select a directory, user or group."""
+
+    heading: ClassVar[str] = "Whose quota"
 
     path: Annotated[str, typer.Option("--path", help="Directory below TARGET. Default: TARGET itself.")] = ""
     uid: Annotated[str, typer.Option("--uid", help="User, by number or name.")] = ""
@@ -137,11 +138,9 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
     )
 
 
-@app.command("set")
-@grouped
 def set_quota(
     target: TargetArgument,
-    whose: Whose,
+    whose: Group[Whose],
     size: Annotated[str, typer.Option("--bytes", help="Largest total size, such as 10GiB; 0 = no limit.")] = "",
     inodes: Annotated[
         str, typer.Option("--inodes", help="Largest number of files and directories, such as 1M; 0 = as --bytes implies.")
@@ -184,11 +183,9 @@ def set_quota(
     _change(request, asked(target, admin_at), as_json)
 
 
-@app.command("unset")
-@grouped
 def unset_quota(
     target: TargetArgument,
-    whose: Whose,
+    whose: Group[Whose],
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -220,11 +217,9 @@ def _why_no_leases(quota: admin_pb2.Quota) -> str:
     return ""
 
 
-@app.command("get")
-@grouped
 def get_quota(
     target: TargetArgument,
-    whose: Whose,
+    whose: Group[Whose],
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -238,7 +233,6 @@ def get_quota(
         _show([found])
 
 
-@app.command("list")
 def list_quotas(
     target: TargetArgument,
     everybody: Annotated[bool, typer.Option("--all", help="Also list users and groups without limits of their own.")] = False,
@@ -256,7 +250,6 @@ def list_quotas(
         say("no quotas found; a grant for a directory shows none above it, and none of users or groups")
 
 
-@app.command("check")
 def check_quotas(
     target: TargetArgument,
     admin_at: AdminOption = "",

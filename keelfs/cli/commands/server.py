@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from dataclasses import replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 import typer
 
@@ -15,9 +15,9 @@ from keelfs.base.background import Ready, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
-from keelfs.cli.commands.connection import DashboardOption, MetricsOption
+from keelfs.cli.command import Group
+from keelfs.cli.commands.shared_options import DashboardOption, LogOptions, MetricsOption
 from keelfs.client.volume_url import parse_address
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
@@ -35,51 +35,103 @@ _KEELFS: Final = (sys.executable, "-P", "-m", "keelfs")
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the server answers.")
 ]
-CopyRateOption = Annotated[
-    str, typer.Option(help="On a mirror with its own store: largest copy rate in bytes per second; 0 = no limit.")
-]
-BackupOption = Annotated[
-    str, typer.Option(help="How often to check whether a backup of a volume's metadata is due; 0 = never.", show_default="10m")
-]
 
-AdvertiseAdminOption = Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")]
-InsecureOption = Annotated[bool | None, typer.Option(help="Listen without TLS. Anyone who reaches the ports has full access.")]
-RetentionOption = Annotated[str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")]
-SessionsOption = Annotated[str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="16384")]
-VerifyOption = Annotated[
-    str, typer.Option(help="How often the nodes of a cluster compare their whole states; 0 = never.", show_default="6h")
-]
+
+@dataclass(frozen=True, slots=True)
+class AddressOptions:
+    """With `SecurityOptions`, these override the fields of node.json."""
+
+    heading: ClassVar[str] = "Addresses"
+
+    listen: Annotated[str, typer.Option(help="Address for clients, host:port.", show_default="127.0.0.1:7420")] = ""
+    admin: Annotated[str, typer.Option(help="Address for administration.", show_default="the next port")] = ""
+    peer: Annotated[str, typer.Option(help="Address for the other nodes of the cluster.")] = ""
+    advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = ""
+    advertise_admin: Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")] = ""
+    advertise_peer: Annotated[str, typer.Option(help="Address announced to other nodes, if it is not --peer.")] = ""
+    name: Annotated[str, typer.Option(help="Name of the node in its cluster.")] = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SecurityOptions:
+    heading: ClassVar[str] = "TLS"
+
+    tls_ca: Annotated[str, typer.Option(help="Certificate of the CA that signed the certificates of clients and nodes.")] = ""
+    tls_cert: Annotated[str, typer.Option(help="Certificate of this node.")] = ""
+    tls_key: Annotated[str, typer.Option(help="Private key of this node.")] = ""
+    insecure: Annotated[bool | None, typer.Option(help="Listen without TLS. Anyone who reaches the ports has full access.")] = (
+        None
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class LimitOptions:
+    heading: ClassVar[str] = "Limits and retention"
+
+    session_ttl: Annotated[str, typer.Option(help="A client silent for this long loses its session.", show_default="60s")] = ""
+    max_sessions: Annotated[
+        str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="16384")
+    ] = ""
+    delete_delay: Annotated[str, typer.Option(help="Keep deleted data for at least this long.", show_default="30s")] = ""
+    changelog_size: Annotated[str, typer.Option(help="Disk space for the changelog; 0 = no changelog.")] = "1GiB"
+    changelog_keep: Annotated[str, typer.Option(help="How long the changelog keeps changes; 0 = only its size counts.")] = "7d"
+    mirror_retention: Annotated[
+        str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")
+    ] = "1d"
+    log_segment: Annotated[int, typer.Option(hidden=True)] = 64 << 20
+    log_retain: Annotated[int, typer.Option(hidden=True)] = 128 << 20
+
+    def applied_to(self, config: ServerConfig) -> ServerConfig:
+        """Raises ClientError."""
+        site = settings()
+        return replace(
+            config,
+            session_ttl_s=parse_duration(self.session_ttl or site.session_ttl),
+            sessions_max=parse_count(self.max_sessions or site.max_sessions),
+            delete_delay_s=parse_duration(self.delete_delay or site.delete_delay),
+            changelog_bytes=parse_size(self.changelog_size),
+            changelog_keep_s=parse_duration(self.changelog_keep),
+            mirror_retention_s=parse_duration(self.mirror_retention),
+            log_segment_bytes=self.log_segment,
+            log_retain_bytes=self.log_retain,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class JobOptions:
+    heading: ClassVar[str] = "Background jobs"
+
+    verify_interval: Annotated[
+        str, typer.Option(help="How often the nodes of a cluster compare their whole states; 0 = never.")
+    ] = "6h"
+    backup_check: Annotated[
+        str, typer.Option(help="How often to check whether a backup of a volume's metadata is due; 0 = never.")
+    ] = "10m"
+    copy_rate: Annotated[
+        str, typer.Option(help="On a mirror with its own store: largest copy rate in bytes per second; 0 = no limit.")
+    ] = "0"
+
+    def applied_to(self, config: ServerConfig) -> ServerConfig:
+        """Raises ClientError."""
+        return replace(
+            config,
+            verify_interval_s=parse_duration(self.verify_interval),
+            backup_command=(*_KEELFS, "volume", "backup", "run", "--json"),
+            copy_command=copy_command(self.copy_rate),
+        )
 
 
 def server(
     data: Annotated[Path, typer.Option(help="Data directory of the node; created if missing.")],
-    listen: Annotated[str, typer.Option(help="Address for clients, host:port.", show_default="127.0.0.1:7420")] = "",
-    admin_at: Annotated[str, typer.Option("--admin", help="Address for administration.", show_default="the next port")] = "",
-    name: Annotated[str, typer.Option(help="Name of the node in its cluster.")] = "",
-    peer: Annotated[str, typer.Option(help="Address for the other nodes of the cluster.")] = "",
-    advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = "",
-    advertise_admin: AdvertiseAdminOption = "",
-    advertise_peer: Annotated[str, typer.Option(help="Address announced to other nodes, if it is not --peer.")] = "",
-    tls_ca: Annotated[str, typer.Option(help="Certificate of the CA that signed the certificates of clients and nodes.")] = "",
-    tls_cert: Annotated[str, typer.Option(help="Certificate of this node.")] = "",
-    tls_key: Annotated[str, typer.Option(help="Private key of this node.")] = "",
-    insecure: InsecureOption = None,
-    session_ttl: Annotated[str, typer.Option(help="A client silent for this long loses its session.", show_default="60s")] = "",
-    delete_delay: Annotated[str, typer.Option(help="Keep deleted data for at least this long.", show_default="30s")] = "",
-    max_sessions: SessionsOption = "",
-    verify_interval: VerifyOption = "6h",
-    changelog_size: Annotated[str, typer.Option(help="Disk space for the changelog; 0 = no changelog.")] = "1GiB",
-    changelog_keep: Annotated[str, typer.Option(help="How long the changelog keeps changes; 0 = only its size counts.")] = "7d",
-    mirror_retention: RetentionOption = "1d",
-    backup_check: BackupOption = "10m",
-    copy_rate: CopyRateOption = "0",
+    *,
+    background: BackgroundOption = False,
     metrics: MetricsOption = "",
     dashboard: DashboardOption = False,
-    background: BackgroundOption = False,
-    log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = "",
-    log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = "",
-    log_segment: Annotated[int, typer.Option(hidden=True)] = 64 << 20,
-    log_retain: Annotated[int, typer.Option(hidden=True)] = 128 << 20,
+    addresses: Group[AddressOptions],
+    security: Group[SecurityOptions],
+    limits: Group[LimitOptions],
+    jobs: Group[JobOptions],
+    logs: Group[LogOptions],
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Run a metadata server. Ctrl-C or SIGTERM stops it cleanly."""
@@ -88,31 +140,17 @@ def server(
         pid = start_in_background(sys.argv[1:], data / "server.log")
         say(f"the server is ready (process {pid}, log {data / 'server.log'})")
         return
-    configure_logs(log_level or defaults.log_level, log_format or defaults.log_format, None)
+    logs.configure()
     ready = Ready(ready_fd)
     try:
-        config = configured(
-            data,
-            {"name": name, "listen": listen, "admin": admin_at, "peer": peer}
-            | {"advertise_client": advertise_client, "advertise_admin": advertise_admin, "advertise_peer": advertise_peer}
-            | {"tls_ca": tls_ca, "tls_cert": tls_cert, "tls_key": tls_key},
-            insecure,
-        )
+        files = {"tls_ca": security.tls_ca, "tls_cert": security.tls_cert, "tls_key": security.tls_key}
+        config = configured(data, asdict(addresses) | files, security.insecure)
         config = replace(
-            config,
-            session_ttl_s=parse_duration(session_ttl or defaults.session_ttl),
-            delete_delay_s=parse_duration(delete_delay or defaults.delete_delay),
-            sessions_max=parse_count(max_sessions or defaults.max_sessions),
+            jobs.applied_to(limits.applied_to(config)),
             statistics=defaults.statistics,
-            verify_interval_s=parse_duration(verify_interval),
-            changelog_bytes=parse_size(changelog_size),
-            changelog_keep_s=parse_duration(changelog_keep),
-            mirror_retention_s=parse_duration(mirror_retention),
-            log_segment_bytes=log_segment,
-            log_retain_bytes=log_retain,
+            dashboard_command=(*_KEELFS, "cluster", "dashboard") if dashboard else (),
         )
-        config = _with_own_certificates(_with_commands(config, copy_rate, dashboard))
-        code = _serve(config, ready, parse_duration(backup_check), _metrics(metrics))
+        code = _serve(_with_own_certificates(config), ready, parse_duration(jobs.backup_check), _metrics(metrics))
     except ServerError as error:
         ready.fail(str(error))
         raise ClientError(str(error), exit_code=error.exit_code) from error
@@ -120,16 +158,6 @@ def server(
         ready.fail(str(error))
         raise
     raise typer.Exit(code)
-
-
-def _with_commands(config: ServerConfig, copy_rate: str, dashboard: bool) -> ServerConfig:
-    """Add the commands that the server runs as child processes."""
-    return replace(
-        config,
-        backup_command=(*_KEELFS, "backup", "run", "--json"),
-        copy_command=copy_command(copy_rate),
-        dashboard_command=(*_KEELFS, "dashboard") if dashboard else (),
-    )
 
 
 def _with_own_certificates(config: ServerConfig) -> ServerConfig:
@@ -197,7 +225,7 @@ def configured(data: Path, given: dict[str, str], insecure: bool | None) -> Serv
 
     if os.path.exists(data / UNFINISHED_NAME):  # if the directory cannot be read, the server reports it
         raise ClientError(
-            f"{data} holds a partly restored state image; repeat 'keelfs cluster snapshot restore', or use an empty directory"
+            f"{data} holds a partly restored state image; repeat 'keelfs cluster image restore', or use an empty directory"
         )
     known = node_settings.read(data)
     site = settings()

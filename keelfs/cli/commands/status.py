@@ -1,20 +1,23 @@
-"""`keelfs status`: the state of a server and its sessions."""
+"""`keelfs status`: the health of a cluster, its nodes, and the state and sessions of one server."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict
+from typing import Annotated, Any
 
+import typer
 from google.protobuf.message import Message
 
-from keelfs.admin.node import certificate_use
-from keelfs.admin.node.cluster_view import backups_of
-from keelfs.admin_client import asked
-from keelfs.base.console import counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.certificate_use import CaUse
+from keelfs.admin.node.cluster_view import ClusterView, NodeView, Verdict, VolumeBackup
+from keelfs.admin_client import admin
+from keelfs.base.console import age_text, counted, emit_fields, emit_json, emit_table, show, size_text, time_text
 from keelfs.cli.commands import quota
-from keelfs.cli.commands.cluster.state import show_backups, show_cas
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.config.target import server_admin_addresses
 from keelfs.protos import admin_pb2
 from keelfs.tls.certificate_expiry import date
 
@@ -28,7 +31,28 @@ def _fields(message: Message) -> dict[str, Any]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
-def describe(reply: admin_pb2.StatusReply) -> dict[str, Any]:
+def describe(view: ClusterView, verdict: Verdict, reply: admin_pb2.StatusReply) -> dict[str, Any]:
+    """The whole status as JSON (schema in docs/reference/json.md)."""
+    return describe_health(view, verdict) | {"nodes": [asdict(node) for node in view.nodes], "server": describe_server(reply)}
+
+
+def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
+    """The health of a cluster as JSON (schema in docs/reference/json.md)."""
+    return {
+        "cluster_id": view.cluster_id,
+        "health": verdict.level.value,
+        "leader": view.leader,
+        "term": view.term,
+        "quorum": view.quorum,
+        "may_lose": verdict.may_lose,
+        "problems": list(verdict.problems),
+        "warnings": list(view.warnings),
+        "cas": [one._asdict() for one in view.cas],
+        "backups": [one._asdict() for one in view.backups],
+    }
+
+
+def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
     facts = _fields(reply)
     del facts["sessions_by_ca"]
@@ -56,8 +80,7 @@ def _certificate_text(one: admin_pb2.StatusReply | admin_pb2.SessionStatus) -> s
 
 
 def _show_certificates(reply: admin_pb2.StatusReply) -> None:
-    """The CAs, and the sessions whose certificate expires soon or is of another CA than the node's."""
-    show_cas(certificate_use.of_nodes([reply]))
+    """The sessions whose certificate expires soon or is of another CA than the node's."""
     notable = [one for one in reply.sessions if one.certificate_expiring or one.ca not in ("", reply.ca)]
     if notable:
         rows = ((s.session, s.identity, _certificate_text(s)) for s in notable[:_SESSIONS_SHOWN])
@@ -75,25 +98,104 @@ def _show_damage(reply: admin_pb2.StatusReply) -> None:
         return
     rows = [(one.volume, time_text(one.since_ns), one.reason) for one in reply.quarantines]
     emit_table("", ("damaged and read-only", "since", "what failed"), rows)
-    say("repair it with: keelfs fsck URL --repair")
 
 
-def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
-    """Show the role, log, state and sessions of a server."""
-    with asked(server, admin_at) as client:
+def status(
+    server: ServerArgument = "",
+    check: Annotated[
+        bool,
+        typer.Option(
+            "--check",
+            help="Show only the health. Exit code 0: healthy, 3: it works but has a problem, 11: it accepts no writes.",
+        ),
+    ] = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Show the health of a server or cluster, its nodes and its mounts."""
+    addresses = server_admin_addresses(server, admin_at)
+    view = cluster_view.look(addresses, lambda at: admin(at, timeout_s=cluster_view.DEADLINE_S, target=server))
+    verdict = cluster_view.judge(view)
+    if check:
+        if as_json:
+            emit_json(describe_health(view, verdict))
+        else:
+            _show_health(view, verdict)
+        raise typer.Exit(verdict.level.exit_code)
+    silent = {node.admin for node in view.nodes if not node.answers}  # asking one of these first would cost a long timeout
+    with admin(sorted(addresses, key=silent.__contains__), target=server) as client:
         reply = client.status()
-        members = client.members().members if reply.role != SINGLE and not as_json else ()
     if as_json:
-        emit_json(describe(reply))
+        emit_json(describe(view, verdict, reply))
         return
+    _show_health(view, verdict)
+    if reply.role != SINGLE:
+        columns = ("node", "role", "term", "applied", "lag", "connected", "clients", "version", "note")
+        emit_table("", columns, map(_row, view.nodes))
+    if all(node.format_newest > node.format for node in view.nodes):
+        show("all nodes support a newer format; turn it on with: keelfs cluster finalize")
+    _show_backups(view.backups)
+    _show_cas(view.cas)
+    show_server(reply)
+
+
+def _show_health(view: ClusterView, verdict: Verdict) -> None:
+    show(f"{verdict.level.value}: {_summary(view, verdict)}")
+    for problem in verdict.problems:
+        show(f"- {problem}")
+    for warning in view.warnings:
+        show(f"- warning: {warning}")
+
+
+def _summary(view: ClusterView, verdict: Verdict) -> str:
+    count = f"{view.together} of {len(view.voters)} voters work together"
+    if not view.leader:
+        return f"no leader among {len(view.voters)} voters"
+    return f"{view.leader} leads, {count}, {verdict.may_lose} more may fail"
+
+
+def _show_cas(cas: Sequence[CaUse]) -> None:
+    """Who uses which CA, if there are several."""
+    if len(cas) > 1:
+        rows = ((one.name, ", ".join(one.trusted_by) or "none", ", ".join(one.nodes) or "none", one.sessions) for one in cas)
+        emit_table("", ("CA", "trusted by", "used by nodes", "used by sessions"), rows)
+
+
+def _show_backups(backups: Iterable[VolumeBackup]) -> None:
+    """The age of each volume's last backup."""
+    rows = [
+        (one.volume, f"{age_text(one.age_s)} ago" if one.last_s else "none yet", one.error or ("late" if one.late else ""))
+        for one in backups
+    ]
+    if rows:
+        emit_table("", ("volume", "last backup", "note"), rows)
+
+
+def _row(node: NodeView) -> tuple[object, ...]:
+    note = "does not answer" if not node.answers else f"read-only: {node.read_only_reason}" if node.read_only else ""
+    lag = "" if node.lag is None else node.lag
+    return (
+        node.name,
+        (node.role if node.answers else "?") + ("" if node.voter or node.role == "learner" else " (learner)"),
+        node.term if node.answers else "",
+        node.index_applied if node.answers else "",
+        lag,
+        "yes" if node.reachable else "no",
+        node.client,
+        node.version,
+        note or ("its certificate expires soon" if node.certificate_expiring else ""),
+    )
+
+
+def show_server(reply: admin_pb2.StatusReply) -> None:
+    """What one node says about itself and its sessions."""
     emit_fields(
         (
             ("version", reply.version),
             ("cluster", reply.cluster_id),
             ("node", reply.node_id),
-            *((("name", reply.name),) if members else ()),
+            *((("name", reply.name),) if reply.role != SINGLE else ()),
             ("role", f"{reply.role} (term {reply.term})"),
-            *((("leader", reply.leader or "none"),) if members else ()),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
             *(("store taken over", why) for why in reply.stores_lost),
             *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
@@ -109,15 +211,8 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             *((("mirrors late", f"{len(reply.mirrors_lapsed)}; see: keelfs mirror list"),) if reply.mirrors_lapsed else ()),
         )
     )
-    if members:
-        emit_table(
-            "",
-            ("member", "vote", "connected", "clients", "admin"),
-            ((m.name, "voter" if m.voter else "learner", "yes" if m.reachable else "no", m.client, m.admin) for m in members),
-        )
     _show_damage(reply)
     _show_certificates(reply)
-    show_backups(backups_of(reply))
     if reply.soft_exceeded:
         emit_table(
             "",

@@ -1,4 +1,4 @@
-"""`keelfs summary`: size and number of files of a tree, without reading the tree."""
+"""`keelfs file summary`: size and number of files of a tree, without reading the tree."""
 
 from __future__ import annotations
 

@@ -18,8 +18,9 @@ from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching, with_token
+from keelfs.cli.command import Group
 from keelfs.cli.commands.grant_terms import Terms
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
@@ -34,16 +35,11 @@ from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 
 _ASK_S: Final = 3.0
 
-app = typer.Typer(help="Create short-lived credentials for programs without a certificate.", no_args_is_help=True)
 
-
-@app.command("create")
-@reaching
-@grouped
 def create(
     target: Annotated[str, typer.Argument(help="A directory, as keel://host[:port]/volume[/path] or a path on a mount.")],
     *,
-    terms: Terms,
+    terms: Group[Terms],
     ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = "1h",
     label: Annotated[str, typer.Option(help="Sessions and the changelog show the holder as NAME/LABEL.")] = "token",
     name: Annotated[
@@ -72,8 +68,6 @@ def create(
     say(f"the token for {token.identity} expires on {second_text(token.expires_s)}")
 
 
-@app.command("login")
-@reaching
 def login(
     server: ServerArgument = "",
     ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = TTL,
@@ -84,8 +78,6 @@ def login(
     typer.echo(sign_login(files, time.time(), ttl, actions=actions))
 
 
-@app.command("show")
-@with_token
 def show(
     file: Annotated[Path | None, typer.Argument(help="File with the token.", readable=False)] = None,
     as_json: JsonOption = False,

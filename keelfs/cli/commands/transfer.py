@@ -10,7 +10,7 @@ import typer
 from keelfs.base.console import counted, emit_fields, emit_json, fail, rate_progress, say, show, size_text
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.cli.commands.connection import JsonOption
+from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.config.settings import settings
 from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions
 

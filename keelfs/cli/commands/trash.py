@@ -1,4 +1,4 @@
-"""`keelfs rmr` and `keelfs restore`: remove whole trees, and restore removed files."""
+"""`keelfs file remove` and `keelfs trash list|restore`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import settings_for, volume_path
 
@@ -24,12 +24,19 @@ EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
 _FAILURES_SHOWN = 20
 
+_TrashArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="PATH|URL", help="Where to look for removed files: a path on a mount, or keel://host[:port]/volume[/path]."
+    ),
+]
+
 
 def _text(path: bytes) -> str:
     return os.fsdecode(path)
 
 
-def rmr(
+def remove(
     target: Annotated[str, typer.Argument(metavar="PATH|URL", help="A path on a mount, or keel://host[:port]/volume/path.")],
     skip_trash: Annotated[
         bool, typer.Option("--skip-trash", help="Delete permanently, without the trash. Needs root.")
@@ -80,38 +87,39 @@ def _wait_until_gone(client: AdminClient, volume: str, ino: int) -> None:
         time.sleep(_POLL_S)
 
 
-def restore(
-    target: Annotated[
-        str,
-        typer.Argument(
-            metavar="PATH|URL", help="Where to look for removed files: a path on a mount, or keel://host[:port]/volume[/path]."
-        ),
-    ],
-    what: Annotated[
-        list[str] | None,
-        typer.Argument(help="Paths below TARGET to restore; . = everything. Without any, the removed files are listed."),
-    ] = None,
-    to: Annotated[
-        str, typer.Option("--to", metavar="DIR", help="Restore into this directory instead of the original one.")
-    ] = "",
+def list_removed(
+    target: _TrashArgument,
     everything: Annotated[bool, typer.Option("--all", help="Also list the contents of removed directories.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List removed files, or restore them."""
+    """List removed files."""
+    url, base = volume_path(target)
+    with contextlib.ExitStack() as stack:
+        view = _view(stack, url, target, admin_at)
+        _list(view, view.below(base), everything, as_json)
+
+
+def restore(
+    target: _TrashArgument,
+    what: Annotated[list[str], typer.Argument(help="Paths below PATH or URL to restore; . = everything.")],
+    to: Annotated[
+        str, typer.Option("--to", metavar="DIR", help="Restore into this directory instead of the original one.")
+    ] = "",
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Restore removed files."""
     url, base = volume_path(target)
     with contextlib.ExitStack() as stack:
         view = _view(stack, url, target, admin_at)
         into = view.source.directory(_place(url, to)) if to else 0
-        if what is None:
-            _list(view, view.below(base), everything, as_json)
-            return
         wanted: dict[int, Removed] = {}
         for one in what:
             path = b"/".join(part for part in (*base.split(b"/"), *os.fsencode(one).split(b"/")) if part not in (b"", b"."))
             found = view.newest(view.below(path))
             if not found:
-                advice = f"give a path relative to {target}, or list the files with: keelfs restore {target}"
+                advice = f"give a path relative to {target}, or list the files with: keelfs trash list {target}"
                 raise ClientError(f"the trash has no {_text(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)

@@ -1,4 +1,4 @@
-"""`keelfs up` and `keelfs stop`: a complete file system in one directory: server, volume, object store and mount."""
+"""`keelfs up` and `keelfs down`: a complete file system in one directory: servers, volume, object store and mount."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from typing import Annotated
 
 import typer
 
-from keelfs.admin.node.embedded import ADDRESS, META, Embedded, announce_dashboard
-from keelfs.admin.node.local_plan import holder, locked, require_no_cluster
+from keelfs.admin.node import local_plan
 from keelfs.base.background import Ready, start_in_background
-from keelfs.base.console import command, say
+from keelfs.base.console import command, say, show
 from keelfs.base.errors import ClientError
-from keelfs.cli.commands.connection import DashboardOption, DataAccessOption, DurabilityOption, MetricsOption
-
-
-def _require_ended(directory: Path) -> None:
-    """Check that no server of an earlier, killed `up` is running. Raises ClientError."""
-    left = holder(directory / META / "state" / "keelfs.lock")
-    if left is not None:
-        raise ClientError(f"process {left} still runs from an earlier start; stop it with: {command('stop', directory)}")
+from keelfs.cli.commands.shared_options import DashboardOption, DataAccessOption, DurabilityOption, MetricsOption
+from keelfs.client.volume_url import parse_address
 
 
 def up(
     directory: Annotated[
         Path, typer.Argument(metavar="DIR", help="Directory for metadata, objects and logs; created if missing.")
     ],
-    mountpoint: Annotated[Path, typer.Argument(help="Empty directory; created if missing.")],
+    mountpoint: Annotated[Path | None, typer.Argument(help="Mount the volume on this directory; created if missing.")] = None,
+    background: Annotated[
+        bool, typer.Option("-d", "--background", help="Run in the background. Return when everything is ready.")
+    ] = False,
+    nodes: Annotated[
+        int | None, typer.Option(help="Number of servers: 1, or a cluster of 3 or 5.", show_default="as before, or 1")
+    ] = None,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart servers that exit.")] = False,
     store: Annotated[
         str, typer.Option(help="Object store of a new volume: s3://... or file:///...", show_default="in DIR")
     ] = "",
@@ -36,48 +36,52 @@ def up(
     data_access: DataAccessOption = None,
     metrics: MetricsOption = "",
     dashboard: DashboardOption = False,
-    background: Annotated[
-        bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
-    ] = False,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
-    """Start a server and mount its volume. All files are in DIR. Ctrl-C or `keelfs stop DIR` ends it."""
-    directory, mountpoint = Path(os.path.abspath(directory)), Path(os.path.abspath(mountpoint))
-    require_no_cluster(directory)
+    """Run a file system on this machine, and mount it. Prints its URL. Ctrl-C or `keelfs down DIR` ends it."""
+    directory = Path(os.path.abspath(directory))
+    mountpoint = Path(os.path.abspath(mountpoint)) if mountpoint is not None else None
     if background:
         start_in_background(sys.argv[1:], directory / "up.log")
-        say(f"mounted on {mountpoint}; stop it with: {command('stop', directory)}")
-        if dashboard:
-            announce_dashboard((directory / ADDRESS).read_text().strip())
+        _announce(local_plan.plan(directory), mountpoint, dashboard, f"stop it with: {command('down', directory)}")
         return
+    from keelfs.admin.node.supervisor import Supervisor
+
     ready = Ready(ready_fd)
+    of_volume = {name: value for name, value in {"durability": durability, "data_access": data_access}.items() if value}
     try:
-        with (
-            locked(directory),
-            Embedded(
-                directory, mountpoint, store, metrics, dashboard=dashboard, durability=durability, data_access=data_access
-            ) as running,
-        ):
-            _require_ended(directory)
-            running.start()
-            ready.tell()
-            say(f"mounted on {mountpoint} ({running.url}); data in {directory}; stop it with Ctrl-C")
-            if dashboard:
-                announce_dashboard(running.address)
-            code = running.wait()
+        first = parse_address(metrics) if metrics else None
+        with local_plan.locked(directory):
+            plan = local_plan.plan(directory, nodes)
+            with Supervisor(plan, mountpoint, say, restart=restart, metrics=first, dashboard=dashboard) as running:
+                running.start(store, **of_volume)
+                ready.tell()
+                _announce(plan, mountpoint, dashboard, "stop it with Ctrl-C")
+                code = running.run()
     except Exception as error:
         ready.fail(str(error))
         raise
     raise typer.Exit(code)
 
 
-def stop(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory of `up`, `cluster up` or `server`.")],
-) -> None:
-    """Stop what runs in DIR, and unmount its volume. `keelfs up`, `keelfs cluster up` or `keelfs server` has started it."""
-    from keelfs.admin.node.stopping import stop as end
+def _announce(plan: local_plan.LocalPlan, mountpoint: Path | None, dashboard: bool, how_to_stop: str) -> None:
+    first = plan.nodes[0]
+    if not plan.single:
+        say(f"the cluster runs: {', '.join(node.name for node in plan.nodes)}")
+    if dashboard:
+        say(f"the dashboard is at https://{first.admin}; get a token for it with: {command('token', 'login', first.listen)}")
+    mounted = f"mounted on {mountpoint}; " if mountpoint is not None else ""
+    say(f"{mounted}data and logs are in {plan.directory}; {how_to_stop}")
+    show(plan.url)
 
-    ended = end(Path(os.path.abspath(directory)))
+
+def down(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory of `keelfs up` or `keelfs server`.")],
+) -> None:
+    """Stop what runs in DIR, and unmount its volume. The data stays."""
+    from keelfs.admin.node.stopping import stop
+
+    ended = stop(Path(os.path.abspath(directory)))
     if not ended:
         raise ClientError(f"nothing runs in {directory}")
     say(f"ended: {', '.join(ended)}")

@@ -25,12 +25,11 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
-from keelfs.cli.commands.connection import (
+from keelfs.cli.commands.shared_options import (
     AdminOption,
     DataAccessOption,
     DurabilityOption,
     JsonOption,
-    ReachingCommands,
     ServerArgument,
 )
 from keelfs.client.volume_url import VolumeUrl
@@ -40,8 +39,6 @@ from keelfs.core.model import implied_inodes
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
-
-app = ReachingCommands(help="List, show, change and delete volumes.", no_args_is_help=True)
 
 AclOption = Annotated[bool, typer.Option(help="Support POSIX ACLs.")]
 CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, as far as they shrink.")]
@@ -134,7 +131,6 @@ def format_volume(
         say(f"volume {made.name} is ready{key} mount it with: {command('mount', url)} MOUNTPOINT")
 
 
-@app.command("list")
 def list_volumes(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the volumes of a cluster."""
     with asked(server, admin_at) as client:
@@ -159,14 +155,12 @@ def list_volumes(server: ServerArgument = "", admin_at: AdminOption = "", as_jso
     )
 
 
-@app.command("show")
 def show_volume(target: TargetArgument, admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show the settings and usage of a volume."""
     with asked(target, admin_at) as client:
         _show(client.volume(volume_of(target).volume), as_json)
 
 
-@app.command("set")
 def set_volume(
     target: TargetArgument,
     acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
@@ -238,7 +232,6 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
         return list((urls | {Bucket.of(url)[:2]: url for url in added}).values())
 
 
-@app.command("release")
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
     """Make a damaged volume writable without a repair. It becomes read-only again when an operation fails."""
     from keelfs.admin.fsck.source import release
@@ -252,7 +245,6 @@ def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
     say(f"volume {name} is writable again")
 
 
-@app.command("claim")
 def claim_volume(
     url: UrlArgument,
     force: Annotated[bool, typer.Option("--force", help="Even if the other cluster may still run.")] = False,
@@ -283,7 +275,6 @@ def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> str:
     return ""
 
 
-@app.command("destroy")
 def destroy_volume(
     url: UrlArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,

@@ -15,7 +15,7 @@ from keelfs.admin.mounting.warming import File, Report
 from keelfs.base.console import counted, emit_fields, emit_json, err, fail, rate_progress, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.connection import JsonOption
+from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client.warmup.requests import Action
 
 _TOO_SMALL: Final = (

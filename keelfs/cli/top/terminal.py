@@ -17,7 +17,7 @@ from typing import Final
 from rich.console import Group
 from rich.control import Control
 
-from keelfs.admin.node.embedded import interrupt
+from keelfs.admin.node.processes import interrupt
 from keelfs.base.console import out
 from keelfs.cli.top.readings import Reader, Reading
 from keelfs.cli.top.screen import SORT_KEYS, lines_of

@@ -80,7 +80,9 @@ class Keyring:
                     "--key-command or KEELFS_KEY. If the key is lost, the data cannot be recovered"
                 )
         elif not encryption.data_keys:
-            raise KeyUnusable("a key is given, but the volume is not encrypted. Leave the key out, or run `keelfs key enable`")
+            raise KeyUnusable(
+                "a key is given, but the volume is not encrypted. Leave the key out, or run `keelfs volume key enable`"
+            )
         else:
             self._opened = self._opened | encryption.unwrap(self._source.read(), self._source)
 

@@ -175,7 +175,7 @@ def _tls_failure(error: ssl.SSLError) -> StreamEnded:
         why = error.verify_message
         if error.verify_code == _EXPIRED:
             return StreamEnded(
-                StreamEnd.DENIED, "its certificate has expired; make a new one for the node with: keelfs certs renew"
+                StreamEnd.DENIED, "its certificate has expired; make a new one for the node with: keelfs cluster certs renew"
             )
         return StreamEnded(StreamEnd.DENIED, f"its certificate was not signed by the CA in --tls-ca: {why}")
     reason = (error.reason or str(error)).lower().replace("_", " ")

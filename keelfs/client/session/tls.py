@@ -72,7 +72,7 @@ class TlsFiles:
                 continue
             if found and all(one.not_valid_after_utc < now for one in found):
                 until = max(one.not_valid_after_utc for one in found)
-                return f"{path} ({what}) expired on {until:%Y-%m-%d %H:%M} UTC; make a new one with: keelfs certs renew"
+                return f"{path} ({what}) expired on {until:%Y-%m-%d %H:%M} UTC; make a new one with: keelfs cluster certs renew"
         return ""
 
 

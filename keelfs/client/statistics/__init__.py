@@ -1,1 +1,1 @@
-"""What a mount measures about itself, and how the leader, `keelfs profile` and `keelfs log` learn of it."""
+"""What a mount measures about itself, and how the leader, `keelfs client profile` and `keelfs client log` learn of it."""

@@ -45,7 +45,7 @@ def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextMa
         except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, TimeoutError) as error:
             _log.warning("cannot answer a question on the statistics socket", why=repr(error)[:200])
 
-    return listening(path, answer, "`keelfs profile` and `keelfs log` cannot reach this mount")
+    return listening(path, answer, "`keelfs client profile` and `keelfs client log` cannot reach this mount")
 
 
 async def _answer(statistics: Statistics, question: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

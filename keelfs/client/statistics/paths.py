@@ -1,4 +1,4 @@
-"""Finds the paths of inodes for `keelfs profile` and `keelfs log`.
+"""Finds the paths of inodes for `keelfs client profile` and `keelfs client log`.
 
 It uses only what the mount already knows: the requests that it has seen, and the directory cache. So it costs nothing while
 nobody asks, recalls no lease, and works while the servers are away. An inode without a known name is shown as `[inode N]`.

@@ -54,7 +54,7 @@ def check_encryption(value: Any, *, may_be_open: bool = False) -> Any:
         and value["data_keys"]
         and all(_is_data_key(one, may_be_open) for one in value["data_keys"])
     ):
-        raise FsError(errno.EINVAL, "encryption is invalid; set it with `keelfs key`")
+        raise FsError(errno.EINVAL, "encryption is invalid; set it with `keelfs volume key`")
     if len(value["data_keys"]) > DATA_KEYS_MAX:
         raise FsError(errno.E2BIG, f"a volume has at most {DATA_KEYS_MAX} data keys; rotate without --reencrypt")
     return value

@@ -270,7 +270,7 @@ RULES: Final = (
         "expiring",
         "warn",
         "The Secret's certificate expires soon",
-        "Run `keelfs certs renew`, and update the Secret.",
+        "Run `keelfs cluster certs renew`, and update the Secret.",
         _event("CertificateExpiring"),
     ),
     Rule(

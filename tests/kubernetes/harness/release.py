@@ -58,7 +58,7 @@ class Release:
 
     def leader(self, ask: str = "keelfs-meta-0") -> str:
         """The name of the metadata pod that leads."""
-        return str(json.loads(self.keelfs("cluster", "status", "--json", pod=ask).stdout)["leader"])
+        return str(json.loads(self.keelfs("status", "--json", pod=ask).stdout)["leader"])
 
 
 def _rolled_out(item: Json, wanted: int, *counts: str) -> bool:

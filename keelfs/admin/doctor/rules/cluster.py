@@ -21,7 +21,7 @@ _OFFSET_MAX_S: Final = 2.0
 def health(fact: facts.Health) -> Verdicts:
     view = fact.view
     verdict = cluster_view.judge(replace(view, backups=()))  # they have a check of their own
-    advice = "run keelfs doctor DATA_DIRECTORY on the node's machine; keelfs cluster status shows all nodes"
+    advice = "run keelfs doctor DATA_DIRECTORY on the node's machine; keelfs status shows all nodes"
     for text in verdict.problems:
         what, _, remedy = text.partition("; ")
         yield problem(what, remedy or advice, down=verdict.level is cluster_view.Level.DOWN)

@@ -30,8 +30,8 @@ def certificate(fact: facts.Certificate) -> Verdicts:
     if fact.used_at and not any(fnmatch.fnmatchcase(fact.used_at.lower(), host.lower()) for host in fact.hosts):
         yield warning(
             f"{whose} does not name {fact.used_at}, so commands cannot use its admin port at that address",
-            f"use {' or '.join(fact.hosts) or 'another address'}, or create a certificate with: keelfs certs node NAME --host "
-            f"{fact.used_at}",
+            f"use {' or '.join(fact.hosts) or 'another address'}, or create a certificate with: "
+            f"keelfs cluster certs node NAME --host {fact.used_at}",
         )
 
 

@@ -12,7 +12,7 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import AdminOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
 
 _TOLD_S: Final = 5.0
 _POLL_S: Final = 0.05

@@ -10,12 +10,11 @@ from keelfs.base.console import command, emit_fields, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
+from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
-from keelfs.cli.commands.connection import grouped
 
 
-@grouped
-def init(data: DataOption, at: NodeAddresses, access: NodeAccess) -> None:
+def init(data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess]) -> None:
     """Create a cluster: a directory becomes its first node. The directory of a single server keeps its volumes."""
     from keelfs.admin.node import node_directory
 
@@ -23,14 +22,13 @@ def init(data: DataOption, at: NodeAddresses, access: NodeAccess) -> None:
     say(f"{data} is node {at.name}, the first of a new cluster; start it with: {command('server', '--data', data)}")
 
 
-@grouped
 def add(
     server: Annotated[str, typer.Argument(metavar="SERVER", help="A node of the cluster: keel:// URL or host:port.")],
     data: DataOption,
-    at: NodeAddresses,
+    at: Group[NodeAddresses],
     *,
     server_admin: Annotated[str, typer.Option(help="Address for administration of SERVER, if it is not its port + 1.")] = "",
-    access: NodeAccess,
+    access: Group[NodeAccess],
     promote: Annotated[
         bool, typer.Option("--promote", help="Wait until the node runs and has caught up, then make it a voter.")
     ] = False,

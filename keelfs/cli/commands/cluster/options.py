@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import typer
 
@@ -32,6 +32,8 @@ DataOption = Annotated[Path, typer.Option("--data", help="Data directory of the 
 class NodeAddresses:
     """The options for the name and addresses of a node that a command creates."""
 
+    heading: ClassVar[str] = "Name and addresses"
+
     name: Annotated[str, typer.Option(help="Name of the node: up to 32 characters of a-z, 0-9 and '-'.")]
     client: Annotated[str, typer.Option("--listen", help="Address for clients, host:port.")]
     admin: Annotated[str, typer.Option(help="Address for administration.", show_default="the next port")] = ""
@@ -41,6 +43,8 @@ class NodeAddresses:
 @dataclass(frozen=True, slots=True)
 class NodeAccess:
     """The options for how others reach that node."""
+
+    heading: ClassVar[str] = "How others reach the node"
 
     advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = ""
     advertise_admin: Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")] = ""
@@ -112,8 +116,8 @@ def _require_certificate(path: Path, name: str) -> None:
         path.stat()
     except FileNotFoundError:
         raise ClientError(
-            f"{path} does not exist. Create it in the CA's directory with '{command('certs', 'node', name)} --host ADDRESS', "
-            f"and copy {name}.crt, {name}.key and ca.crt to {path.parent}",
+            f"{path} does not exist. Create it in the CA's directory with '{command('cluster', 'certs', 'node', name)} "
+            f"--host ADDRESS', and copy {name}.crt, {name}.key and ca.crt to {path.parent}",
             exit_code=ExitCode.USAGE,
         ) from None
     except OSError:

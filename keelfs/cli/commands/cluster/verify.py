@@ -12,7 +12,7 @@ from keelfs.admin_client import admin, asked
 from keelfs.base.console import emit_json, emit_table, show
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 
 _GRACE_S = 5.0  # the node's own deadline is to end first, with a better message
 

@@ -1,4 +1,4 @@
-"""`keelfs dashboard`: the state of a cluster, in a browser."""
+"""`keelfs cluster dashboard`: the state of a cluster, in a browser."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keelfs.base.console import say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.cli.commands.connection import AdminOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, settings_for

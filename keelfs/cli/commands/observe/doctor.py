@@ -17,7 +17,7 @@ from keelfs.admin.doctor.probe import in_child
 from keelfs.base.console import counted, emit_json, out, say, show
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 
 _STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "bold red", "skipped": "dim"}
 _NAME_WIDTH: Final = max(len(check.name) for check in CHECKS)

@@ -1,4 +1,4 @@
-"""`keelfs profile` and `keelfs log`: the requests of one mount on this machine."""
+"""`keelfs client profile` and `keelfs client log`: the requests of one mount on this machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import typer
 
@@ -23,7 +23,8 @@ from keelfs.admin.mounting.time_profile import Usage, ranking, usage_of
 from keelfs.base.console import counted, duration_text, emit_json, say, show, size_text
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import JsonOption, grouped
+from keelfs.cli.command import Group
+from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client.statistics.meter import GROUPS
 from keelfs.client.statistics.operation_log import Batch, Filter, Operation
 from keelfs.client.volume_url import SCHEME
@@ -43,6 +44,8 @@ _PLACES: Final = {"meta_s": "metadata service", "store_s": "object store", "lock
 
 @dataclass(frozen=True, slots=True)
 class Selection:
+    heading: ClassVar[str] = "Which operations"
+
     operation: Annotated[str, typer.Option(help="Only these operations, separated by commas.")] = ""
     process: Annotated[str, typer.Option(help="Only the process with this name or ID.")] = ""
     user: Annotated[str, typer.Option(help="Only the user with this name or ID.")] = ""
@@ -118,10 +121,9 @@ def describe(batch: Batch, by: Sequence[By], top: int) -> dict[str, Any]:
     }
 
 
-@grouped
 def profile(
     mountpoint: MountArgument,
-    selection: Selection,
+    selection: Group[Selection],
     seconds: Annotated[int, typer.Option(help="How far to look back.", min=1, max=86400)] = 10,
     by: Annotated[
         list[By] | None, typer.Option(help="Group by this. May be repeated.", show_default="operation, process, user, path")
@@ -198,10 +200,9 @@ def _line(one: Operation) -> str:
     return plain(f"{began} {took:>9} {one.operation:<11} {one.result:<7} {who:<16} {_user(one.uid):<8} {one.path}{more}")
 
 
-@grouped
 def log(
     mountpoint: MountArgument,
-    selection: Selection,
+    selection: Group[Selection],
     count: Annotated[int, typer.Option(help="Stop after this many operations; 0 = never.", min=0)] = 0,
     as_json: JsonOption = False,
 ) -> None:

@@ -11,7 +11,7 @@ import typer
 from keelfs.base.console import emit_json, out, table_width
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.cli.top import readings, screen
 from keelfs.cli.top.terminal import LiveView
 from keelfs.client.volume_url import SCHEME

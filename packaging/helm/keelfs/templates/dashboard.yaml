@@ -47,6 +47,7 @@ spec:
         - name: dashboard
           {{- include "keelfs.container" . | nindent 10 }}
           args:
+            - cluster
             - dashboard
             - $(SERVERS)
             - --kubernetes

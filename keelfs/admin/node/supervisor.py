@@ -1,15 +1,16 @@
-"""Runs a whole cluster as child processes: started by `keelfs cluster up`, ended by `keelfs cluster down`.
+"""Runs a single server or a whole cluster, and a mount, as child processes: `keelfs up` and `keelfs demo`.
 
 Starting is idempotent: it keeps what an interrupted start has done, and does the rest. Rules:
-- A node that exits is reported. It is restarted only on request, so that users can observe the loss of a node; and with
-  backoff, so that a node that cannot start does not fill the disk with its errors.
-- The cluster continues when the mount ends.
-- When this process ends, it stops the mount first, then all nodes together. `down` stops what SIGKILL leaves behind.
+- A server that exits is reported. It is restarted only on request, so that users can observe the loss of a node; and with
+  backoff, so that a server that cannot start does not fill the disk with its errors.
+- A single server ends with its mount. A cluster continues.
+- When this process ends, it stops the mount first, then all servers together. stopping.py ends what SIGKILL leaves behind.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import select
 import signal
@@ -21,29 +22,30 @@ from pathlib import Path
 from typing import Final, Self
 
 from keelfs.admin.node import joining, local_plan
-from keelfs.admin.node.embedded import VOLUME, interrupt, stop_child
-from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found, is_node
+from keelfs.admin.node.processes import end, interrupt, stop_child
 from keelfs.admin.volume.formatting import TRASH_DAYS, create_volume
-from keelfs.admin_client import AdminClient
+from keelfs.admin_client import AdminClient, admin
 from keelfs.base.background import spawn
 from keelfs.base.console import command
+from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.pidfd import pidfd_open
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
+from keelfs.objects.volume_settings import VolumeSettings
 
 LEADER_S: Final = 30.0
 JOIN_S: Final = 60.0
-STOP_S: Final = 90.0
 _POLL_S: Final = 0.1
 _LOOK_S: Final = 1.0
 _BACKOFF_S: Final = (1.0, 30.0)
 _SETTLED_S: Final = 60.0  # a node that has run for this long restarts after the shortest delay
 
 
-class LocalCluster:
+class Supervisor:
     """Owns the children; leaving the context stops them."""
 
     def __init__(
@@ -63,7 +65,7 @@ class LocalCluster:
         self.mountpoint = mountpoint
         self._tell = tell
         self._restart = restart
-        self._owns = False  # True once this process has started the cluster
+        self._owns = False  # True once this process has started the servers
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         self._mount: subprocess.Popen[bytes] | None = None
         self._started_at: dict[str, float] = {}
@@ -72,16 +74,38 @@ class LocalCluster:
 
     # --- starting
 
-    def start(self) -> None:
-        """Start the nodes, add them to the cluster, create the volume, and mount it. Raises ClientError."""
+    def start(self, store: str = "", **settings: str) -> None:
+        """Start the servers, create the volume if it is missing, and mount it. Raises ClientError.
+
+        `store`: the object store of a new volume; empty = in the directory. `settings`: of the volume, also of an existing one.
+        """
+        self.start_servers()
+        with self.admin() as client:
+            self._require_volume(client, store, settings)
+        self.start_mount()
+
+    def admin(self) -> contextlib.AbstractContextManager[AdminClient]:
+        """A client of the servers' admin ports."""
+        plan = self.plan
+        if plan.single:
+            return admin(plan.admin_addresses)
+        return contextlib.closing(AdminClient(plan.admin_addresses, tls=plan.client_tls))
+
+    def start_servers(self) -> None:
+        """Returns when they accept changes. Raises ClientError."""
         plan = self.plan
         left = local_plan.running(plan)
         if left:
             names = ", ".join(f"{name} (process {pid})" for name, pid in left.items())
-            raise ClientError(
-                f"{names} still run from an earlier start; stop them with: {command('cluster', 'down', plan.directory)}"
-            )
+            raise ClientError(f"{names} still run from an earlier start; stop them with: {command('down', plan.directory)}")
         self._owns = True
+        if plan.single:
+            self._start_nodes(plan.nodes)
+        else:
+            self._start_cluster()
+
+    def _start_cluster(self) -> None:
+        plan = self.plan
         local_plan.prepare(plan)
         files = plan.client_tls
         note = own_certificates.Note(str(files.ca), str(files.cert), str(files.key))
@@ -91,16 +115,28 @@ class LocalCluster:
             found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
             known = [plan.nodes[0]]
         self._start_nodes(known)
-        client = AdminClient(plan.admin_addresses, tls=plan.client_tls)
-        try:
+        with self.admin() as client:
             self._await_leader(client)
             self._complete(client, known)
-            if VOLUME not in {volume.name for volume in client.volumes()}:
-                create_volume(client, VOLUME, {"store": f"file://{plan.directory / 'objects'}", "trash_days": TRASH_DAYS})
-        finally:
-            client.close()
-        if self.mountpoint is not None:
-            self._start_mount(self.mountpoint)
+
+    def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
+        """Raises ClientError if the volume exists with another store than requested."""
+        volume = next((one for one in client.volumes() if one.name == VOLUME), None)
+        if volume is None:
+            objects = self.plan.directory / "objects"
+            if not store:
+                make_directory(objects)
+            create_volume(client, VOLUME, {"store": store or f"file://{objects}", "trash_days": TRASH_DAYS, **settings})
+            return
+        has = VolumeSettings.parse(volume.settings_json).store_url
+        if store not in ("", has):
+            raise ClientError(
+                f"the volume in {self.plan.directory} has its data in {has}. Start it without --store, then move the data "
+                f"with: {command('volume', 'set', self.plan.url, '--store', store)}",
+                exit_code=ExitCode.USAGE,
+            )
+        if settings:
+            client.set_volume(VOLUME, json.dumps(settings))
 
     def _start_nodes(self, nodes: Iterable[LocalNode]) -> None:
         """Start all nodes at once, because one alone may have to wait for the others. If a majority starts, the others are only
@@ -108,23 +144,28 @@ class LocalCluster:
         wanted = list(nodes)
         with ThreadPoolExecutor(len(wanted) or 1, "start") as pool:
             results = list(pool.map(self._try_node, wanted))
-        failures = [error for error in results if error is not None]
+        failures = {node.name: error for node, error in zip(wanted, results, strict=True) if error is not None}
         if failures and len(self._nodes) < len(self.plan.nodes) // 2 + 1:
-            raise failures[0]
+            raise next(iter(failures.values()))
+        for name, error in failures.items():
+            self._tell(f"{name} does not start: {error}")
 
     def _try_node(self, node: LocalNode) -> ClientError | None:
         plan = self.plan
-        arguments = ["server", "--data", str(plan.data(node)), *self._server_options]
+        arguments = ["server", *self._place_of(node), *self._server_options]
         if self._metrics is not None:
             arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + plan.nodes.index(node)))]
         try:
             child = spawn(arguments, plan.log(node))
         except ClientError as error:
-            self._tell(f"{node.name} does not start: {error}")
             return error
         self._nodes[node.name] = child
         self._started_at[node.name] = time.monotonic()
         return None
+
+    def _place_of(self, node: LocalNode) -> list[str]:
+        """A cluster's node has its address in its data directory. A single server has not."""
+        return ["--data", str(self.plan.data(node)), *(("--listen", node.listen) if self.plan.single else ())]
 
     def _await_leader(self, client: AdminClient) -> None:
         until = time.monotonic() + LEADER_S
@@ -149,21 +190,28 @@ class LocalCluster:
             if node.name in self._nodes:
                 joining.promote(client, node.name, JOIN_S)
 
-    def _start_mount(self, mountpoint: Path) -> None:
+    def start_mount(self) -> None:
+        """Mount the volume, if there is a mountpoint. Raises ClientError."""
+        if (mountpoint := self.mountpoint) is None:
+            return
         try:
             mountpoint.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
         arguments = ["mount", self.plan.url, str(mountpoint)]
-        self._mount = spawn(arguments, self.plan.directory / "mount.log", self.plan.client_env)
+        self._mount = spawn(arguments, self.plan.directory / "mount.log", None if self.plan.single else self.plan.client_env)
 
     # --- running
 
     def run(self) -> int:
-        """Wait for a signal, or until all nodes have ended, and return the exit code. Nodes that were started by hand count
-        too."""
-        while self._nodes or self._due_at or local_plan.running(self.plan):
-            for name in self._await_end():
+        """Wait for a signal, or until there is nothing left to run, and return the exit code. Nodes that were started by hand
+        count too."""
+        mount = self._mount if self.plan.single else None  # it outlasts the server, which may be started again by hand
+        while mount is not None or self._nodes or self._due_at or local_plan.running(self.plan):
+            ended = self._await_end()
+            if mount is not None and mount.returncode is not None:
+                return mount.returncode
+            for name in ended:
                 self._ended(name)
             self._start_due()
         self._tell("all nodes have ended")
@@ -200,10 +248,8 @@ class LocalCluster:
             delay = self._restart_later(name)
             self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. It restarts in {delay:g} s")
         else:
-            data = self.plan.directory / name
-            self._tell(
-                f"{name} has ended{_how(child.returncode)}; {alive}. Start it with: {command('server', '-d', '--data', data)}"
-            )
+            place = self._place_of(next(node for node in self.plan.nodes if node.name == name))
+            self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. Start it with: {command('server', '-d', *place)}")
 
     def _restart_later(self, name: str) -> float:
         """Returns the delay, which doubles each time."""
@@ -217,7 +263,8 @@ class LocalCluster:
         for node in self.plan.nodes:
             if self._due_at.get(node.name, now + 1) <= now:
                 del self._due_at[node.name]
-                if self._try_node(node) is not None:
+                if (error := self._try_node(node)) is not None:
+                    self._tell(f"{node.name} does not start: {error}")
                     self._restart_later(node.name)
                 else:
                     self._tell(f"{node.name} runs again")
@@ -248,41 +295,6 @@ class LocalCluster:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-
-
-def down(directory: Path) -> list[str]:
-    """Stop the cluster that runs in the directory, including processes that a killed `up` has left. Returns what was stopped.
-    Raises ClientError."""
-    plan = local_plan.load(directory)
-    if plan is None:
-        raise ClientError(f"{directory} holds no cluster of 'keelfs cluster up'", exit_code=ExitCode.USAGE)
-    ended = []
-    supervisor = local_plan.holder(directory / "up.lock")
-    if supervisor is not None:
-        end([supervisor])
-        ended.append("the cluster")
-    left = local_plan.running(plan)
-    end(left.values())
-    return [*ended, *left]
-
-
-def end(pids: Iterable[int]) -> None:
-    """Send SIGTERM to all processes, and wait. Raises ClientError if one does not end."""
-    with contextlib.ExitStack() as stack:
-        waiting = {}
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                fd = pidfd_open(pid)
-                stack.callback(os.close, fd)
-                os.kill(pid, signal.SIGTERM)
-                waiting[fd] = pid
-        until = time.monotonic() + STOP_S
-        while waiting:
-            ready, _, _ = select.select(list(waiting), [], [], max(until - time.monotonic(), 0))
-            if not ready:
-                raise ClientError(f"process {next(iter(waiting.values()))} does not stop; see its log, or kill it")
-            for fd in ready:
-                del waiting[fd]
 
 
 def _how(code: int) -> str:

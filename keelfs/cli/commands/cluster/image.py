@@ -1,4 +1,4 @@
-"""`keelfs cluster snapshot save|show|restore`: backups of the metadata."""
+"""`keelfs cluster image save|show|restore`: backups of the metadata."""
 
 from __future__ import annotations
 
@@ -9,16 +9,13 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, settings_given
-from keelfs.cli.commands.connection import AdminOption, JsonOption, ServerArgument, grouped, reaching
-
-app = typer.Typer(help="Save, check and restore the metadata of a whole cluster.", no_args_is_help=True)
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 
 FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="State image file.")]
 
 
-@app.command("save")
-@reaching
 def save(
     file: FileArgument,
     server: ServerArgument = "",
@@ -60,7 +57,6 @@ def describe(file: Path) -> dict[str, Any]:
     }
 
 
-@app.command("show")
 def show(file: FileArgument, as_json: JsonOption = False) -> None:
     """Check a state image file and describe it."""
     facts = describe(file)
@@ -75,9 +71,7 @@ def show(file: FileArgument, as_json: JsonOption = False) -> None:
     emit_fields(shown.get(key, (key, value)) for key, value in facts.items())
 
 
-@app.command("restore")
-@grouped
-def restore(file: FileArgument, data: DataOption, at: NodeAddresses, access: NodeAccess) -> None:
+def restore(file: FileArgument, data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess]) -> None:
     """Create a cluster from a state image. An empty directory becomes its first node."""
     from keelfs.admin.node import node_directory
 

@@ -1,0 +1,111 @@
+"""What KeelFS adds to typer's commands: groups of options, and headings in `--help`.
+
+A group of options is a frozen dataclass whose fields are annotated like the parameters of a command, and whose `heading` is its
+title in `--help`. A command takes one as a parameter, `cache: Group[CacheOptions]`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import fields, is_dataclass
+from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar, get_type_hints
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from keelfs.base.exit_codes import ExitCode
+
+_T = TypeVar("_T")
+_WHOLE_SENTENCE: Final = 1000
+
+#: Typer sees one placeholder, which `Command` replaces with an option for each field.
+Group = Annotated[_T, typer.Option(parser=str, hidden=True)]
+
+
+class SettingOptions(Protocol):
+    """A group of options that override the site's settings. The command's function never sees them."""
+
+    def overrides(self) -> dict[str, Any]: ...
+
+
+class Command(TyperCommand):
+    """A command with groups of options. `usage_code` is its exit code for a wrong command line."""
+
+    setting_options: ClassVar[tuple[type[SettingOptions], ...]] = ()
+    usage_code: ClassVar[int] = ExitCode.USAGE
+
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        super().__init__(*arguments, **named)
+        self._groups = {name: kind for name, kind in get_type_hints(self.callback).items() if is_dataclass(kind)}
+        declared, self.params = self.params, []
+        for one in declared:
+            self.params += _options_of(self._groups[one.name], one.default) if one.name in self._groups else [one]
+        for kind in self.setting_options:
+            self.params += _options_of(kind, None)
+
+    def make_context(self, *arguments: Any, **named: Any) -> Any:
+        try:
+            return super().make_context(*arguments, **named)
+        except Exception as error:  # typer does not export the class of its usage errors
+            if getattr(error, "exit_code", None) == ExitCode.USAGE:
+                vars(error)["exit_code"] = int(self.usage_code)
+            raise
+
+    def invoke(self, ctx: Any) -> Any:
+        def taken(kind: Any) -> Any:
+            return kind(**{field.name: ctx.params.pop(field.name) for field in fields(kind)})
+
+        if self.setting_options:
+            from keelfs.config.settings import override  # slow to import
+
+            override({name: value for kind in self.setting_options for name, value in taken(kind).overrides().items()})
+        ctx.params.update({name: taken(kind) for name, kind in self._groups.items()})
+        return super().invoke(ctx)
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        shown = [(one, row) for one in self.get_params(ctx) if (row := one.get_help_record(ctx))]
+        _write_sections(formatter, ((heading_of(one), row) for one, row in shown), first=("Arguments", "Options"))
+
+
+class CommandList(TyperGroup):
+    """Lists commands under their headings, each with its whole first sentence. The base class cuts that off at one line."""
+
+    order: ClassVar[tuple[str, ...]] = ()  # the full names of all commands
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Typer would put all groups after all other commands."""
+        above = ctx.command_path.removeprefix(ctx.find_root().command_path).split()
+        return sorted(self.commands, key=lambda name: self.order.index(" ".join((*above, name))))
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        commands: list[Any] = [self.commands[name] for name in self.list_commands(ctx)]
+        shown = [one for one in commands if not one.hidden]
+        rows = ((one.rich_help_panel or "Commands", (one.name, one.get_short_help_str(_WHOLE_SENTENCE))) for one in shown)
+        _write_sections(formatter, rows)
+
+
+def heading_of(parameter: Any) -> str:
+    """Where `--help` lists an argument or an option."""
+    return parameter.rich_help_panel or ("Arguments" if parameter.param_type_name == "argument" else "Options")
+
+
+def _options_of(group: Any, defaults: object) -> list[Any]:
+    """An option for each field. `defaults`, if given, is an instance whose values replace the defaults of the class."""
+    app = typer.Typer(add_completion=False)
+    app.command()(group)
+    options: list[Any] = typer.main.get_command(app).params
+    for option in options:
+        option.rich_help_panel = getattr(group, "heading", None)
+        if defaults is not None:
+            option.default, option.required = getattr(defaults, option.name), False
+    return options
+
+
+def _write_sections(formatter: Any, rows: Iterable[tuple[str, tuple[str, str]]], first: Iterable[str] = ()) -> None:
+    sections: dict[str, list[tuple[str, str]]] = {heading: [] for heading in first}
+    for heading, row in rows:
+        sections.setdefault(heading, []).append(row)
+    for heading, section in sections.items():
+        if section:
+            with formatter.section(heading):
+                formatter.write_dl(section)

@@ -1,0 +1,43 @@
+"""Arguments and options that many commands have."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, ClassVar
+
+import typer
+
+from keelfs.base.log import configure_logs
+from keelfs.config.settings import settings
+from keelfs.objects.volume_settings import DataAccess, Durability
+
+ServerArgument = Annotated[
+    str,
+    typer.Argument(help="A node: keel:// URL, host:port, or a path on a mount. Default: the configured server."),
+]
+AdminOption = Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")]
+DataAccessOption = Annotated[
+    DataAccess | None, typer.Option(help="How mounts reach an s3:// store: with their own keys, or with URLs from the server.")
+]
+DurabilityOption = Annotated[
+    Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
+]
+MetricsOption = Annotated[
+    str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address, without TLS.", show_default="off")
+]
+DashboardOption = Annotated[bool, typer.Option("--dashboard", help="Serve the dashboard on the admin port.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
+
+
+@dataclass(frozen=True, slots=True)
+class LogOptions:
+    """For commands that keep running."""
+
+    heading: ClassVar[str] = "Logging"
+
+    log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = ""
+    log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = ""
+
+    def configure(self) -> None:
+        """Raises ClientError."""
+        configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, None)

@@ -1,0 +1,116 @@
+"""`keelfs watch`: who did what to which path, when."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from typing import Annotated, Any
+
+import typer
+
+from keelfs.admin_client import asked
+from keelfs.base.console import emit_fields, emit_json, size_text, time_text
+from keelfs.base.printable import plain
+from keelfs.changes import Change, Changes, Position, client_of, target_url
+from keelfs.cli.commands.shared_options import AdminOption
+from keelfs.client.volume_url import SCHEME
+from keelfs.config.target import is_path
+from keelfs.protos import changelog_pb2
+
+
+def line(change: Change) -> str:
+    """A change as a line of text. Names that could send control characters to a terminal are shown as Python bytes."""
+    parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], f"{change.position!s:>10}", f"{change.op:<13}"]
+    parts.append(" -> ".join(_shown(change.volume, path) for path in (change.path, change.path2) if path is not None))
+    if change.path is None and change.ino:
+        parts.append(f"{change.volume}:inode {change.ino}")
+    elif change.path is None:
+        parts.append(change.volume)
+    parts.append(" ".join(f"{key}={_detail(key, value)}" for key, value in change.details.items() if not _is_tedious(key)))
+    if change.uid is not None:
+        parts.append(f"by uid {change.uid}")
+    if change.identity:
+        parts.append(f"as {plain(change.identity)}")
+    if change.client:
+        parts.append(f"({plain(change.client)})")
+    if change.errno:
+        parts.append(f"refused: {errno.errorcode.get(change.errno, change.errno)}")
+    elif change.unchanged:
+        parts.append("no change")
+    return "  ".join(part for part in parts if part)
+
+
+def _is_tedious(key: str) -> bool:
+    return key in {"umask", "settings_json"} or key.endswith("_ns")
+
+
+def _detail(key: str, value: object) -> str:
+    return f"{value & 0o7777:04o}" if key == "mode" and isinstance(value, int) else plain(str(value))
+
+
+def _shown(volume: str, path: bytes) -> str:
+    return f"{volume}:{plain(os.fsdecode(path))}"
+
+
+def describe(reply: changelog_pb2.StatReply) -> dict[str, Any]:
+    """A node's changelog as JSON (schema in docs/reference/json.md)."""
+    return {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields}
+
+
+def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
+    if as_json:
+        emit_json(describe(reply))
+        return
+    keep = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
+    emit_fields(
+        (
+            ("first", reply.first),
+            ("last", reply.last),
+            ("since", time_text(reply.first_ns) if reply.first_ns else "no records yet"),
+            ("size", size_text(reply.bytes)),
+            ("kept", keep),
+            ("readers", reply.readers),
+        )
+    )
+
+
+def watch(
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="[PATH|URL|SERVER]",
+            help="A tree, as a path on a mount or keel://host[:port]/volume[/subdir]; or a server, for all volumes. "
+            "Default: the configured server.",
+        ),
+    ] = "",
+    after: Annotated[str, typer.Option(metavar="POSITION", help="Start after this position.")] = "",
+    history: Annotated[bool, typer.Option("--history", help="Show the recorded changes, oldest first, and exit.")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Also show refused and ineffective operations, and internal ones.")
+    ] = False,
+    only_range: Annotated[bool, typer.Option("--range", help="Show only the range and size of the node's changelog.")] = False,
+    admin_at: AdminOption = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Write one JSON object per change.")] = False,
+) -> None:
+    """Show who changes which path, as it happens or from the changelog. Ctrl-C ends it."""
+    begin = Position.parse(after) if after else None
+    if only_range or (history and begin is None):
+        with asked(target, admin_at) as client:
+            recorded = client.changelog_stat()
+        if only_range:
+            _show_range(recorded, as_json)
+            return
+        begin = Position(recorded.first - 1)
+    server, volume, path = target, "", b""
+    if _names_tree(target):
+        url = target_url(target)
+        server, volume, path = str(url), url.volume, url.subdir
+    reader = client_of(server, admin_at, target)
+    with Changes(reader, volume=volume, path=path, after=begin, done=not everything, once=history) as changes:
+        for change in changes:
+            print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
+
+
+def _names_tree(target: str) -> bool:
+    return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
