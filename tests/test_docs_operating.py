@@ -1,18 +1,14 @@
 """docs/reference/ and docs/operations/clusters.md say what the program does: their tables are compared with the command line,
-the
-settings, the exit codes and the JSON documents. Nothing may be missing and nothing invented, and options are described in the
-same words as in `--help`."""
+the settings, the exit codes and the JSON documents. Nothing may be missing and nothing invented."""
 
 from __future__ import annotations
 
 import json
 import re
+import subprocess
 from pathlib import Path
-from typing import Any
 
-import click
 import pytest
-import typer
 from typer.testing import CliRunner
 
 from keelfs.admin.fsck.quota_check import Recount
@@ -21,9 +17,11 @@ from keelfs.admin.volume.cloning import Cloned
 from keelfs.admin.volume.compaction import Report
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.changes import Change
-from keelfs.cli.commands import certs, changelog, clone, compact, gc, info, mirror, quota, status, summary, volume
+from keelfs.cli.command_table import COMMANDS as TABLE
+from keelfs.cli.command_table import Runs
+from keelfs.cli.commands import certs, clone, compact, gc, info, mirror, quota, status, summary, volume, watch
 from keelfs.cli.commands.bench import Row
-from keelfs.cli.commands.cluster import snapshot, state, verify
+from keelfs.cli.commands.cluster import image, verify
 from keelfs.cli.commands.observe import requests
 from keelfs.cli.main import make_app
 from keelfs.client.statistics.operation_log import Batch, Operation
@@ -37,6 +35,7 @@ from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Member, initial
 from keelfs.tls.certificates import make_ca
+from tests.command_reference import COMMANDS, PAGE, page
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
@@ -63,94 +62,49 @@ def codes(cell: str) -> list[str]:
     return _CODE.findall(cell)
 
 
-def commands(command: Any, prefix: str = "keelfs") -> dict[str, Any]:
-    """Every command that does something, by its full name."""
-    if not hasattr(command, "commands"):
-        return {prefix: command}
-    found: dict[str, Any] = {}
-    for name, below in command.commands.items():
-        found |= commands(below, f"{prefix} {name}")
-    return found
+def test_the_reference_of_commands_is_up_to_date() -> None:
+    written = PAGE.read_text()
+    assert written == page(written), "run: python -m tests.command_reference"
 
 
-COMMANDS = commands(typer.main.get_command(make_app()))
+def test_every_command_and_group_explains_itself() -> None:
+    for name in ("", *TABLE):
+        done = CliRunner().invoke(make_app(name.split()), [*name.split(), "--help"])
+        assert (done.exit_code, f"Usage: keelfs {name}" in done.output) == (0, True), name
+        if not isinstance(TABLE.get(name), Runs):
+            assert "...\n" not in done.output.partition("Options:")[2], f"{name} cuts a description off"
 
 
-def test_every_command_has_a_section_and_no_other_has() -> None:
-    assert set(re.findall(r"^### (keelfs .*)$", section("## Commands"), re.MULTILINE)) == set(COMMANDS)
+def test_help_starts_with_what_a_new_user_needs() -> None:
+    sections = CliRunner().invoke(make_app(), ["--help"]).output.split("\n\n")
+    first = next(section for section in sections[3:] if section)
+    assert re.findall(r"^  (\w+)", first, re.MULTILINE) == ["up", "down", "format", "mount", "umount", "status"]
 
 
-@pytest.mark.parametrize(
-    "group", ["", "backup", "certs", "changelog", "cluster", "cluster snapshot", "grant", "mirror", "quota", "volume"]
-)
-def test_a_list_of_commands_cuts_no_description_off(group: str) -> None:
-    listed = CliRunner().invoke(make_app(), [*group.split(), "--help"]).output.partition("Commands:")[2]
-    assert listed
-    assert "..." not in listed
+def test_documents_and_messages_name_only_commands_that_exist() -> None:
+    """In code spans, quotes, advice and shell examples."""
+    pattern = r"(^|[`']|with: )keelfs [a-z][a-z0-9 -]*"
+    places = ("docs", "README.md", "keelfs", "fuseclient", "metaserver", "packaging", ":!docs/PLAN.md")
+    found = subprocess.run(["git", "grep", "-ohIE", pattern, "--", *places], cwd=DOCS.parent, capture_output=True, text=True)
+    lines = {line.partition("keelfs ")[2] for line in found.stdout.splitlines()}
+    assert len(lines) > 100
+    assert sorted(line for line in lines if not _starts_with_a_command(line.split())) == []
 
 
-def options(name: str) -> set[str]:
-    """What a command really has."""
-    shown = [p for p in COMMANDS[name].params if p.param_type_name == "option" and not getattr(p, "hidden", False)]
-    return {flag for option in shown for flag in (*option.opts, *option.secondary_opts)} - {"--help", "-h"}
+def _starts_with_a_command(words: list[str]) -> bool:
+    for count in range(1, len(words) + 1):
+        row = TABLE.get(" ".join(words[:count]))
+        if row is None or isinstance(row, Runs):
+            return row is not None or words[count - 1].startswith("-")
+    return True
 
 
-#: Tables that sections of commands refer to with a line "Also: ...", by the link or the option that stands there.
-SHARED = {
-    "[connection options](#connection-options)": "### Connection options",
-    "[token options](#token-options)": "### Token options",
-    "[key options](#key-options)": "### Key options",
-    "[node options](#node-options)": "### Node options",
-}
-
-
-def rows_of(name: str) -> list[list[str]]:
-    """Every option that the documents give a command: its own table, and those that it shares with others."""
-    text = section(f"### {name}")
-    rows = [row for table in tables(text)[:1] for row in table]
-    also = re.search(r"^Also: (.*)\.$", text, re.MULTILINE)
-    general = tables(section("## Common options"))[0]
-    for part in also[1].split(", ") if also is not None else ():
-        rows += tables(section(SHARED[part]))[0] if part in SHARED else [row for row in general if codes(row[0]) == codes(part)]
-    return rows
-
-
-@pytest.mark.parametrize("name", COMMANDS)
-def test_the_options_of(name: str) -> None:
-    assert sorted(flag for row in rows_of(name) for flag in codes(row[0])) == sorted(options(name))
-
-
-def plain(text: str) -> str:
-    return text.replace("`", "").replace("\\|", "|")
-
-
-@pytest.mark.parametrize("name", COMMANDS)
-def test_the_words_and_defaults_of(name: str) -> None:
-    rows = {flag: row for row in rows_of(name) for flag in codes(row[0])}
+def test_help_names_the_default_of_each_setting() -> None:
     site = Settings.model_construct()
-    for option in COMMANDS[name].params:
-        if option.param_type_name != "option" or option.opts[-1] not in rows:
-            continue
-        _, written, meaning = rows[option.opts[-1]]
-        assert plain(meaning).startswith(plain(option.help)), "the table begins with the text of --help, and may say more"
-        setting = getattr(site, option.name.removesuffix("_at"), None)
-        if option.required:
-            assert written == "required"
-        elif option.is_flag:
-            assert written in {False: ("off",), True: ("on",)}.get(option.default, ("off", "as it is"))
-        elif setting:
-            assert written == f"({setting})"
-        elif isinstance(option.show_default, str):
-            assert written.strip("()") == option.show_default
-        elif isinstance(option.default, str | int) and option.default not in ("", None) and not callable(option.default):
-            assert written == str(option.default)
-
-
-@pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_explains_itself(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises((SystemExit, click.exceptions.Exit)):
-        COMMANDS[name].main(["--help"], prog_name=name)
-    assert "Usage:" in capsys.readouterr().out
+    for name in ("keelfs server", "keelfs mount"):
+        for option in COMMANDS[name].params:
+            if isinstance(default := getattr(site, option.name, None), str) and default:
+                assert option.show_default == default, option.name
 
 
 def test_the_settings() -> None:
@@ -170,8 +124,8 @@ def test_the_exit_codes() -> None:
 
 
 def test_the_mount_options() -> None:
-    row = next(row for row in tables(section("### keelfs mount"))[0] if codes(row[0]) == ["-o"])
-    assert sorted(codes(row[2])) == sorted(MOUNT_OPTIONS)
+    known = next(line for line in section("### keelfs mount").splitlines() if line.startswith("`-o` knows "))
+    assert sorted(codes(known)[1:]) == sorted(MOUNT_OPTIONS)
 
 
 def documented(title: str, table: int = 0) -> list[str]:
@@ -181,15 +135,15 @@ def documented(title: str, table: int = 0) -> list[str]:
 
 def test_the_json_of_status() -> None:
     facts = status.describe_server(admin_pb2.StatusReply(sessions=[admin_pb2.SessionStatus()], term=3))
-    assert sorted(documented("### keelfs status --json")) == sorted(facts)
-    assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["sessions"][0])
+    assert sorted(documented("#### server")) == sorted(facts)
+    assert sorted(documented("#### server", 1)) == sorted(facts["sessions"][0])
     assert facts["term"] == 3
 
 
 def test_the_json_of_a_cluster() -> None:
     cluster = FakeCluster.of("n1")
     view = cluster_view.look([admin_of("n1")], cluster.connect)
-    facts = state.describe(view, cluster_view.judge(view))
+    facts = status.describe(view, cluster_view.judge(view), admin_pb2.StatusReply())
     assert sorted(documented("### keelfs status --json")) == sorted(facts)
     assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["nodes"][0])
     members = FakeNode(cluster, "n1").members().members
@@ -202,7 +156,7 @@ def test_the_json_of_an_image(tmp_path: Path) -> None:
     member = Member("n1", "00000000-0000-0000-0000-000000000001", "h:3", "h:1", "h:2")
     header = ImageHeader(member.incarnation, 7, 3, initial(member), bytes(16), "test", 0)
     write(RealDisk(), str(tmp_path / "f"), header, [b"state"])
-    facts = snapshot.describe(tmp_path / "f")
+    facts = image.describe(tmp_path / "f")
     assert sorted(documented("### keelfs cluster image show --json")) == sorted(facts)
     row = next(row for row in tables(section("### keelfs cluster image show --json"))[0] if row[0] == "`members`")
     assert codes(row[2]) == list(facts["members"][0])
@@ -279,7 +233,7 @@ def test_the_json_of_the_benchmark() -> None:
 
 
 def test_the_json_of_the_changelog() -> None:
-    assert sorted(documented("### keelfs watch --range --json")) == sorted(changelog.describe(changelog_pb2.StatReply()))
+    assert sorted(documented("### keelfs watch --range --json")) == sorted(watch.describe(changelog_pb2.StatReply()))
     text = (Path(__file__).resolve().parent.parent / "docs" / "reference/changelog.md").read_text()
     rows = tables(text.split("\n## One change\n", 1)[1])[0]
     assert [key for row in rows for key in codes(row[0])] == list(Change.of(changelog_pb2.Change()).as_json())

@@ -9,10 +9,10 @@ import shutil
 import pytest
 
 from keelfs.metrics import catalog
+from tests.command_reference import COMMANDS, options
 from tests.monitoring.prometheus import faster, promtool
 from tests.monitoring.rule_cases import STORIES
 from tests.monitoring.shipped import ALERTS, BOARD, CONFIG, QUERIES, ROOT, RULES, RUNBOOK, metrics_in
-from tests.test_docs_operating import COMMANDS, options
 
 INDEX = (RUNBOOK / "README.md").read_text()
 
