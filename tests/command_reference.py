@@ -23,7 +23,8 @@ from keelfs.cli.main import make_app
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
 _NOTES: Final = "<!-- notes -->"
 _GENERATED: Final = re.compile(r"^## Commands\n.*?(?=^## Symbolic links\n)", re.MULTILINE | re.DOTALL)
-#: Options that "Conventions" explains once.
+#: The arguments and options that "Conventions" explains once.
+_KNOWN: Final = ("SERVER", "URL")
 _CONVENTIONS: Final = ("admin_at", "as_json")
 
 
@@ -90,7 +91,7 @@ def _section(name: str, shared: dict[tuple[str, ...], str], notes: str) -> str:
     words = [(one.metavar or one.name).upper().strip("[]") + ("..." if one.nargs < 0 else "") for one in arguments]
     usage = " ".join((name, *(word if one.required else f"[{word}]" for word, one in zip(words, arguments, strict=True))))
     told = [
-        f"- `{word}`: {_text(one.help)}" for word, one in zip(words, arguments, strict=True) if one.help and word != "SERVER"
+        f"- `{word}`: {_text(one.help)}" for word, one in zip(words, arguments, strict=True) if one.help and word not in _KNOWN
     ]
     rows = tuple(row for _, group in groups if group not in shared for row in group)
     also = [f"`{one.opts[0]}`" for one in _options(command) if one.name in _CONVENTIONS]

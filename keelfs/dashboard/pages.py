@@ -8,7 +8,7 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
-from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS
+from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, of_mirror
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Position
@@ -134,7 +134,8 @@ async def backups(visit: Visit) -> Shown:
 async def mirrors(visit: Visit) -> Shown:
     own = await visit.ask(questions.MIRROR)
     known = [] if own.mirrors else await visit.ask(questions.MIRRORS)
-    return {"own": own, "trouble": advice.mirror_trouble(own), "known": known, "lag_max_ms": MIRROR_LAG_MAX_MS}
+    trouble = problem.text if (problem := of_mirror(own)) else ""
+    return {"own": own, "trouble": trouble, "known": known, "lag_max_ms": MIRROR_LAG_MAX_MS}
 
 
 async def changelog(visit: Visit) -> Shown:

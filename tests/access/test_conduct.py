@@ -165,7 +165,7 @@ async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Sit
         reply = await stub.Status(admin_pb2.StatusRequest(brief=True))
     (warning,) = stall_warnings([reply])
     assert [(one["operation"], one["place"]) for one in status.describe_server(reply)["stalls"]] == [("readlink", b"vol/a")] * 2
-    assert "team/node with a token for 'vol/a'" in warning
+    assert "team/node with a token for 'vol/a'" in warning.text
     monkeypatch.setattr(stalls, "REFUSED_S", 0)
     await claim(site, "a")
 

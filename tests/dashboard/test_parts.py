@@ -77,7 +77,7 @@ def test_a_mirror_that_is_behind_is_not_healthy():
     view = cluster_view.look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3").connect)
     health = advice.health(view, changelog_pb2.MirrorStatusReply(mirrors=True, silent_ms=300_000))
     sentence = "The cluster works, but this mirror is 5 minutes behind its source."
-    assert health[:3] == ("degraded", sentence, "See the details with: `keelfs mirror status`.")
+    assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")
 
 
 def line_of(name):

@@ -89,7 +89,7 @@ def test_an_apply_that_fails_costs_one_volume_its_writes(home: Path) -> None:
         assert view is not None
         verdict = cluster_view.judge(view)
         assert verdict.level is Level.DEGRADED
-        assert ["'test' is damaged" in problem for problem in verdict.problems] == [True]
+        assert ["'test' is damaged" in problem.text for problem in verdict.problems] == [True]
         assert "damaged, read-only" in cluster.keelfs("volume", "list", cluster.url).stdout
 
         cluster.stop()

@@ -141,8 +141,8 @@ def test_health_says_that_a_server_has_no_credentials(moto: int, home: Path, mon
         cluster.start()
         wait_for(lambda: health()["health"] == "degraded", "the missing credentials to be noticed")
         [problem] = health()["problems"]
-        assert "has no backup yet" in problem
-        assert "credentials" in problem
+        assert "has no backup yet" in problem["text"]
+        assert "credentials" in problem["advice"]
         cluster.keelfs("volume", "backup", "run", cluster.url)
         assert health()["health"] == "ok"
         assert health()["backups"][0]["last_s"]

@@ -91,7 +91,7 @@ def test_a_leader_is_killed(well: LocalCluster) -> None:
     assert well.health() == 3
     facts = well.json("status", "--check")
     assert (facts["health"], facts["may_lose"]) == ("degraded", 0)
-    assert any(f"{leader} does not answer" in problem for problem in facts["problems"])
+    assert ("node-silent", leader) in [(one["kind"], one["subject"]) for one in facts["problems"]]
     verified = well.run("cluster", "verify", "--json")
     assert verified.returncode == 3
     assert json.loads(verified.stdout)["equal"]

@@ -311,8 +311,8 @@ def test_a_dead_node_and_then_no_majority(three):
     first, second = three.nodes.keys() - {three.leader()}
     three.kill(first)
     report = doctor(three.home)
-    assert (report.code, report.checks("problem") - {"backups"}) == (3, {"server", "health", "ports"}), report
-    assert f"{first} does not answer" in report.says("health", "problem")
+    assert (report.code, report.checks("problem") - {"backups"}) == (3, {"server"}), report
+    assert f"{first} does not answer" in report.says("health", "skipped")
     assert f"keelfs server -d --data {three.data(first)}" in report.says("server", "problem")
     three.kill(second)
     try:

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, Level, Verdict, VolumeBackup, judge, look
+from keelfs.admin.node.problems import Kind
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from tests.keelfs.fake_admin import CLUSTER, FakeCluster, admin_of
 
-OTHER_DISK = "n2 at h:201 does not have this member's data; remove it, and add it again with an empty directory"
+OTHER_DISK = "n2 at h:201 does not have this member's data"
 
 
 def seen(cluster: FakeCluster, *asked: str) -> ClusterView:
@@ -47,7 +48,7 @@ def test_every_node_is_asked_whoever_was_named() -> None:
 @pytest.mark.parametrize(
     ("what", "level", "problems", "may_lose"),
     [
-        ({"silent": {"n2"}}, Level.DEGRADED, ("n2 does not answer at h:201", "n2 is not connected to the leader n1"), 0),
+        ({"silent": {"n2"}}, Level.DEGRADED, ("n2 does not answer at h:201",), 0),
         ({"cut": {"n3"}}, Level.DEGRADED, ("n3 is not connected to the leader n1",), 0),
         ({"read_only": {"n1": "no space"}}, Level.DEGRADED, ("n1 is read-only: no space",), 1),
         ({"disks": {"n2": "another"}}, Level.DEGRADED, (OTHER_DISK,), 1),
@@ -63,7 +64,8 @@ def test_every_node_is_asked_whoever_was_named() -> None:
 def test_what_is_wrong_is_named(what: dict[str, Any], level: Level, problems: tuple[str, ...], may_lose: int) -> None:
     found = verdict(replace(three(), **what))
     assert (found.level, found.may_lose) == (level, may_lose)
-    assert found.problems[: 1 if level is Level.DOWN else None] == problems  # when it is down, the first one says why
+    texts = tuple(one.text for one in found.problems)
+    assert texts[: 1 if level is Level.DOWN else None] == problems  # when it is down, the first one says why
 
 
 def test_the_first_address_may_be_the_dead_one() -> None:
@@ -108,7 +110,9 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
     cluster.lags = {"n2": LAG_MAX + 1}
     level, problems, _ = verdict(cluster)
     assert level is Level.DEGRADED
-    assert problems == ("n3 has caught up but has no vote; make it a voter with: keelfs cluster promote n3",)
+    assert [(one.kind, one.subject, str(one)) for one in problems] == [
+        (Kind.NODE_WITHOUT_VOTE, "n3", "n3 has caught up but has no vote; make it a voter with `keelfs cluster promote n3`")
+    ]
 
 
 @pytest.mark.parametrize(
@@ -122,7 +126,7 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
 def test_a_backup_that_should_be_there_and_is_not_degrades(backup: VolumeBackup, says: str) -> None:
     level, problems, _ = judge(replace(seen(three()), backups=(backup,)))
     assert level is (Level.DEGRADED if says else Level.OK)
-    assert says in "".join(problems)
+    assert says in "".join(one.text for one in problems)
 
 
 def test_a_node_of_another_cluster_at_a_members_address_does_not_count() -> None:

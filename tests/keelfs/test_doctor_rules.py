@@ -163,3 +163,23 @@ def test_the_reference_lists_every_check_and_key():
     document = judged(FUSE)
     assert documented("### keelfs doctor --json") == list(document)
     assert documented("### keelfs doctor --json", 1) == list(document["findings"][0])
+
+
+REFUSED = f.Ports((PORT._replace(error="refused"), f.Port("admin", "h:2", True, error="refused")))
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("is_single", [False, True])
+def test_one_dead_server_is_one_problem(is_single: bool, is_local: bool) -> None:
+    observations = [f.Observation(f.Ports, "h:1" if is_single else "n2", REFUSED)]
+    if is_single:
+        nobody = f.Unknown("no server answers", failed=True, down=True)
+        observations += [f.Observation(f.Health, "", nobody), f.Observation(f.Session, "main", nobody)]
+    else:
+        cluster = replace(FakeCluster.of("n1", "n2", "n3"), silent={"n2"})
+        observations.append(f.Observation(f.Health, "", f.Health(cluster_view.look([admin_of("n1")], cluster.connect))))
+    if is_local:
+        observations.append(f.Observation(f.Server, "/data", f.Server(None, "keelfs server", name="" if is_single else "n2")))
+    document = checks.describe(checks.judge(observations))
+    assert [one["check"] for one in document["findings"] if one["status"] == "problem"] == ["server" if is_local else "health"]
+    assert document["exit_code"] == (11 if is_single else 3)

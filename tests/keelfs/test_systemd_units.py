@@ -58,7 +58,7 @@ def test_what_starting_again_cannot_mend() -> None:
 def test_a_node_gets_the_credentials_that_health_asks_for() -> None:
     (file,) = settings("keelfs-meta@.service")["EnvironmentFile"]
     assert file == "-/etc/keelfs/meta-%i.env"  # a file:// store needs none
-    assert "/etc/keelfs/meta-NAME.env" in cluster_view.WHAT_TO_DO
+    assert "/etc/keelfs/meta-NAME.env" in cluster_view.BACKUP_ADVICE
 
 
 @pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service", "keelfs-gateway@.service"])

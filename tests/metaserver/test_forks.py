@@ -150,7 +150,7 @@ async def is_refused(peer: Peer) -> bool:
 
 async def problems(site: Harness) -> str:
     view = await asyncio.to_thread(cluster_view.look, [site.admin], admin)
-    return "\n".join(cluster_view.judge(view).problems)
+    return "\n".join(one.text for one in cluster_view.judge(view).problems)
 
 
 async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claims_it(tmp_path: Path) -> None:

@@ -92,14 +92,14 @@ def test_a_mount_is_never_ahead_of_the_leader_keeps_its_order_and_follows_a_corr
     ],
 )
 def test_health_names_the_nodes_whose_clocks_differ_from_most(ahead_s: dict[str, float], named: list[str]) -> None:
-    assert [text.split()[3] for text in clocks.wrong(ahead_s)] == named
+    assert [one.subject for one in clocks.wrong(ahead_s)] == named
 
 
 def test_health_warns_of_a_jump() -> None:
     (warning,) = clocks.jumps([StatusReply(name="n1"), StatusReply(name="n2", clock_jump_s=-90_000)])
-    assert "n2 has jumped back by 25 hours" in warning
+    assert "n2 has jumped back by 25 hours" in warning.text
 
 
 def test_health_names_a_single_server_although_it_has_no_name() -> None:
     told = clocks.wrong({"": 9e4}) + clocks.jumps([StatusReply(clock_jump_s=90_000)])
-    assert [text.startswith("the clock of the server ") for text in told] == [True, True]
+    assert [one.text.startswith("the clock of the server ") for one in told] == [True, True]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from keelfs.admin.doctor import facts
@@ -86,13 +86,38 @@ def judge(observations: Sequence[facts.Observation]) -> list[Finding]:
                 verdict = problem(fact.why, check.if_failed, down=fact.down) if fact.failed else skipped(fact.why)
                 findings.append(Finding(check, subject, verdict))
         judged.add(check.kind)
-    return findings
+    nobody = any(kind is facts.Health and isinstance(fact, facts.Unknown) and fact.down for kind, _, fact in observations)
+    return _without_echoes(findings, nobody_answers=nobody)
 
 
-def exit_code(findings: Iterable[Finding]) -> ExitCode:
+def _without_echoes(findings: list[Finding], *, nobody_answers: bool) -> list[Finding]:
+    """A dead server fails several checks. The one closest to the cause stays a problem, and the others count as skipped."""
+    problems = [one for one in findings if one.verdict.status is Status.PROBLEM]
+    dead = {one.verdict.silent for one in problems if one.check.name == "server"} - {None}
+    silent = {one.verdict.silent for one in problems}
+    is_down = any(one.verdict.down for one in problems if one.check.name == "health")
+
+    def is_echo(one: Finding) -> bool:
+        return {
+            "health": bool(dead) if nobody_answers else one.verdict.silent in dead,
+            "ports": nobody_answers or one.subject in silent,
+            "session": is_down and one.verdict.down,
+            "connected": nobody_answers,
+        }.get(one.check.name, False)
+
+    return [
+        one._replace(verdict=one.verdict._replace(status=Status.SKIPPED, advice=""))
+        if one in problems and is_echo(one)
+        else one
+        for one in findings
+    ]
+
+
+def exit_code(findings: Sequence[Finding]) -> ExitCode:
     """As `keelfs status --check`. Warnings do not count."""
-    problems = [one.verdict for one in findings if one.verdict.status is Status.PROBLEM]
-    return ExitCode.UNAVAILABLE if any(one.down for one in problems) else ExitCode.PARTIAL if problems else ExitCode.OK
+    if any(one.verdict.down for one in findings):
+        return ExitCode.UNAVAILABLE
+    return ExitCode.PARTIAL if any(one.verdict.status is Status.PROBLEM for one in findings) else ExitCode.OK
 
 
 def describe(findings: Sequence[Finding]) -> dict[str, Any]:
@@ -104,6 +129,6 @@ def describe(findings: Sequence[Finding]) -> dict[str, Any]:
         "counts": counts,
         "findings": [
             {"area": check.area, "check": check.name, "subject": subject, "status": status, "text": text, "advice": advice}
-            for check, subject, (status, text, advice, _) in findings
+            for check, subject, (status, text, advice, *_) in findings
         ],
     }

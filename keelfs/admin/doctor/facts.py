@@ -102,11 +102,13 @@ class Fsync:
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """Of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start."""
+    """Of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start. `name`:
+    of the node; empty for a single server."""
 
     pid: int | None
     start: str
     blocker: str = ""
+    name: str = ""
 
 
 # a mount

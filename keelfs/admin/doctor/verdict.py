@@ -15,12 +15,13 @@ class Status(enum.StrEnum):
 
 
 class Verdict(NamedTuple):
-    """`advice`: what to change. `down`: the cluster accepts no writes."""
+    """`advice`: what to change. `down`: the cluster accepts no writes. `silent`: the node whose server is the problem."""
 
     status: Status
     text: str
     advice: str = ""
     down: bool = False
+    silent: str | None = None
 
 
 Verdicts = Iterator[Verdict]
@@ -38,5 +39,5 @@ def warning(text: str, advice: str) -> Verdict:
     return Verdict(Status.WARNING, text, advice)
 
 
-def problem(text: str, advice: str, *, down: bool = False) -> Verdict:
-    return Verdict(Status.PROBLEM, text, advice, down)
+def problem(text: str, advice: str, *, down: bool = False, silent: str | None = None) -> Verdict:
+    return Verdict(Status.PROBLEM, text, advice, down, silent)

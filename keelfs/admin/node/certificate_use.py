@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.admin.node.problems import Kind, Problem
 from keelfs.tls.certificate_expiry import ADVICE, date
 
 if TYPE_CHECKING:
@@ -39,15 +40,23 @@ def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
     )
 
 
-def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[str, ...]:
-    """At most one line, however many sessions have a certificate that expires soon."""
+def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    """At most one, however many sessions have a certificate that expires soon."""
     soon = {session.session: session for one in replies for session in one.sessions if session.certificate_expiring}
     if not soon:
         return ()
     first = min(soon.values(), key=lambda session: session.certificate_expires_s)
     more = f". `keelfs status` at the leader lists {len(soon) - 1} more" if len(soon) > 1 else ""
-    return (expiry_text(f"{first.identity} (session {first.session})", first.certificate_expires_s) + more,)
+    whose = f"{first.identity} (session {first.session})"
+    return (
+        Problem(Kind.CERTIFICATE_EXPIRING, first.identity, _expiry_text(whose, first.certificate_expires_s), ADVICE + more),
+    )
 
 
-def expiry_text(whose: str, expires_s: int) -> str:
-    return f"the certificate of {whose} or its CA expires on {date(expires_s)}; {ADVICE}"
+def expiring(node: str, expires_s: int) -> Problem:
+    """That a node's certificate expires soon."""
+    return Problem(Kind.CERTIFICATE_EXPIRING, node, _expiry_text(node, expires_s), ADVICE)
+
+
+def _expiry_text(whose: str, expires_s: int) -> str:
+    return f"the certificate of {whose} or its CA expires on {date(expires_s)}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from keelfs.admin.node.problems import Kind, Problem
 from keelfs.base.console import age_text
 
 if TYPE_CHECKING:
@@ -15,24 +16,34 @@ if TYPE_CHECKING:
 SKEW_MAX_S: Final = 60.0
 
 
-def wrong(ahead_s: Mapping[str, float]) -> tuple[str, ...]:
+def wrong(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
     """The nodes whose clocks differ from most others. `ahead_s`: of this machine's clock, which counts too, and wins a tie."""
     every = [0.0, *ahead_s.values()]
     right_s = max(every, key=lambda one: sum(abs(other - one) <= SKEW_MAX_S for other in every))
     others = "the other nodes'" if right_s else "this machine's"
     return tuple(
-        f"the clock of {name or 'the server'} is {age_text(round(abs(off_s)))} {'ahead of' if off_s > 0 else 'behind'} "
-        f"{others}; set it with: timedatectl set-ntp true"
+        Problem(
+            Kind.CLOCK_WRONG,
+            name,
+            f"the clock of {name or 'the server'} is {age_text(round(abs(off_s)))} "
+            f"{'ahead of' if off_s > 0 else 'behind'} {others}",
+            "set it with `timedatectl set-ntp true`",
+        )
         for name in sorted(ahead_s)
         if abs(off_s := ahead_s[name] - right_s) > SKEW_MAX_S
     )
 
 
-def jumps(nodes: Iterable[admin_pb2.StatusReply]) -> tuple[str, ...]:
+def jumps(nodes: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     """A warning for each node whose clock has jumped."""
     return tuple(
-        f"the clock of {one.name or 'the server'} has jumped {'ahead' if one.clock_jump_s > 0 else 'back'} by "
-        f"{age_text(abs(one.clock_jump_s))} within the last hour; files may have wrong times; check its time service"
+        Problem(
+            Kind.CLOCK_JUMPED,
+            one.name,
+            f"the clock of {one.name or 'the server'} has jumped {'ahead' if one.clock_jump_s > 0 else 'back'} by "
+            f"{age_text(abs(one.clock_jump_s))} within the last hour, so files may have wrong times",
+            "check its time service",
+        )
         for one in nodes
         if one.clock_jump_s
     )

@@ -22,13 +22,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.admin.node import certificate_use, clocks
+from keelfs.admin.node.problems import Kind, Problem
 from keelfs.base.console import age_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, changelog_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from keelfs.admin_client import AdminClient
@@ -36,6 +37,10 @@ if TYPE_CHECKING:
 LAG_MAX: Final = 10_000  # entries; about a second of heavy load
 MIRROR_LAG_MAX_MS: Final = 60_000
 DEADLINE_S: Final = 3.0
+BACKUP_ADVICE: Final = (
+    "give the servers credentials for the store in their environment (under systemd: /etc/keelfs/meta-NAME.env). "
+    "`keelfs volume backup run` tries again now, and `keelfs volume set URL --backup-interval 0` turns backups off"
+)
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3
 
@@ -99,8 +104,8 @@ class ClusterView:
     damaged: tuple[str, ...] = ()  # volumes in quarantine
     backups: tuple[VolumeBackup, ...] = ()
     cas: tuple[certificate_use.CaUse, ...] = ()
-    warnings: tuple[str, ...] = ()
-    wrong_clocks: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
+    wrong_clocks: tuple[Problem, ...] = ()
     stores_lost: tuple[str, ...] = ()  # why these volumes accept no writes
 
     @property
@@ -132,7 +137,7 @@ class Level(enum.Enum):
 
 class Verdict(NamedTuple):
     level: Level
-    problems: tuple[str, ...]
+    problems: tuple[Problem, ...]
     may_lose: int  # voters that may fail from now on without stopping the cluster
 
 
@@ -202,20 +207,22 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong, lost)
 
 
-def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[str, ...]:
+def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     """One for each client whose requests have stalled a leader, about its last one."""
     recent = sorted((one for status in statuses for one in status.stalls), key=lambda one: -one.age_s)
     last = {(one.stall.identity, one.stall.place, one.stall.address): one for one in recent}
-    return tuple(map(_stall_text, last.values()))
+    return tuple(map(_stall, last.values()))
 
 
-def _stall_text(recent: admin_pb2.RecentStall) -> str:
+def _stall(recent: admin_pb2.RecentStall) -> Problem:
     stall = recent.stall
     place = f" with a token for {stall.place.decode(errors='replace')!r}" if stall.place else ""
-    return (
+    return Problem(
+        Kind.LEADER_STALLED,
+        stall.identity,
         f"a {stall.operation} request of {stall.identity or 'a client'}{place} stalled the leader {stall.node} for "
-        f"{stall.seconds:.1f} s, {age_text(recent.age_s)} ago (session {stall.session}, {stall.client!r} at {stall.address}); "
-        "the client is refused for a while, longer each time. Report this as a bug; `keelfs grant revoke` stops the client"
+        f"{stall.seconds:.1f} s, {age_text(recent.age_s)} ago (session {stall.session}, {stall.client!r} at {stall.address})",
+        "the client is refused for a while, longer each time. Report this as a bug; `keelfs grant revoke` stops the client",
     )
 
 
@@ -236,66 +243,94 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
     return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=member.lag if led else None)
 
 
-def judge(view: ClusterView, lag_max: int = LAG_MAX) -> Verdict:
-    """Whether the cluster accepts writes, and its problems."""
-    problems: list[str] = []
-    if not view.leader:
-        silent = sum(not node.answers for node in view.voters)
-        problems.append(
-            f"there is no leader: {len(view.voters) - silent} of {len(view.voters)} voters answer, and {view.quorum} are needed"
-        )
-    elif view.together < view.quorum:
-        problems.append(
-            f"the leader {view.leader} reaches {view.together} of {len(view.voters)} voters, and {view.quorum} are needed"
-        )
+def judge(view: ClusterView) -> Verdict:
+    """Whether the cluster accepts writes, and its problems. If it accepts none, the first one says why."""
+    problems = [*_of_quorum(view)]
     down = bool(problems)
     for node in view.voters:
-        problems += _problems(node, view, lag_max)
-    problems += [f"volume {name!r} is damaged and read-only; repair it with: keelfs fsck --repair" for name in view.damaged]
-    problems += view.stores_lost
-    problems += [_unpromoted(node) for node in view.nodes if not node.voter and _has_caught_up(node, lag_max)]
-    problems += [f"{problem}. {WHAT_TO_DO}" for one in view.backups if (problem := backup_trouble(one))]
-    problems += [certificate_use.expiry_text(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
+        problems += _of_voter(node, view.leader)
+    problems += _of_volumes(view)
+    problems += [_without_vote(node.name) for node in view.nodes if not node.voter and _has_caught_up(node)]
+    problems += [certificate_use.expiring(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
     problems += view.wrong_clocks
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK
     return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
 
 
-def _has_caught_up(node: NodeView, lag_max: int) -> bool:
-    return node.answers and node.reachable and node.lag is not None and node.lag <= lag_max
-
-
-def _unpromoted(learner: NodeView) -> str:
-    return f"{learner.name} has caught up but has no vote; make it a voter with: keelfs cluster promote {learner.name}"
-
-
-def backup_trouble(one: VolumeBackup) -> str:
-    """What is wrong with the backups of a volume; empty if nothing is."""
-    if not one.error and not one.late:
-        return ""
-    last = f"the last backup of its metadata is {age_text(one.age_s)} old" if one.last_s else "its metadata has no backup yet"
-    why = one.error or "the leader makes no backups; check its log, and its option --backup-check"
-    return f"volume {one.volume}: {last}: {why}"
-
-
-WHAT_TO_DO: Final = (
-    "The servers need credentials for the store in their environment (under systemd: /etc/keelfs/meta-NAME.env); "
-    "'keelfs volume backup run' tries again now; 'keelfs volume set URL --backup-interval 0' turns backups off"
-)
-
-
-def _problems(node: NodeView, view: ClusterView, lag_max: int) -> list[str]:
-    found = []
-    if not node.answers:
-        found.append(f"{node.name} does not answer at {node.admin}")
-    elif node.node_id and node.node_id != node.incarnation:
-        found.append(
-            f"{node.name} at {node.admin} does not have this member's data; remove it, and add it again with an empty directory"
+def _of_quorum(view: ClusterView) -> Iterator[Problem]:
+    silent = [node.name for node in view.voters if not node.answers]
+    voters, needed = len(view.voters), f"and {view.quorum} are needed"
+    advice = (
+        _start(" and ".join(silent))
+        if silent
+        else "wait a few seconds for an election, then check the network between the nodes"
+    )
+    if not view.leader:
+        yield Problem(
+            Kind.NO_LEADER, "", f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}", advice
         )
-    if view.leader and not node.reachable:
-        found.append(f"{node.name} is not connected to the leader {view.leader}")
-    elif node.lag is not None and node.lag > lag_max:
-        found.append(f"{node.name} is {node.lag} entries behind the leader")
+    elif view.together < view.quorum:
+        yield Problem(
+            Kind.NO_MAJORITY, "", f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}", advice
+        )
+
+
+def _start(names: str) -> str:
+    return f"start {names} with `keelfs server --data DIR`, or check the machine and network. Replace a node whose disk is lost"
+
+
+def _of_voter(node: NodeView, leader: str) -> Iterator[Problem]:
+    name = node.name
+    if not node.answers:  # that it is also disconnected and behind follows from this
+        yield Problem(Kind.NODE_SILENT, name, f"{name} does not answer at {node.admin}", _start(name))
+        return
+    if node.node_id and node.node_id != node.incarnation:
+        advice = "remove it, and add it again with an empty directory"
+        yield Problem(Kind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
+    if leader and not node.reachable:
+        advice = f"check the network and the certificates between {name} and the leader"
+        yield Problem(Kind.NODE_DISCONNECTED, name, f"{name} is not connected to the leader {leader}", advice)
+    elif node.lag is not None and node.lag > LAG_MAX:
+        advice = f"wait for {name} to catch up. If the lag grows, check the disk and network there"
+        yield Problem(Kind.NODE_BEHIND, name, f"{name} is {node.lag} entries behind the leader", advice)
     if node.read_only:
-        found.append(f"{node.name} is read-only: {node.read_only_reason}")
-    return found
+        advice = f"check the free disk space and the log of {name}"
+        yield Problem(Kind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
+
+
+def _of_volumes(view: ClusterView) -> Iterator[Problem]:
+    for name in view.damaged:
+        yield Problem(
+            Kind.VOLUME_DAMAGED, name, f"volume {name!r} is damaged and read-only", "repair it with `keelfs fsck --repair`"
+        )
+    for why in view.stores_lost:  # the server's own sentence, which names the volume and the remedy
+        yield Problem(Kind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
+    for one in view.backups:
+        if one.error or one.late:
+            last = (
+                f"the last backup of its metadata is {age_text(one.age_s)} old"
+                if one.last_s
+                else "its metadata has no backup yet"
+            )
+            why = one.error or "the leader makes no backups; check its log, and its option --backup-check"
+            yield Problem(Kind.BACKUP_MISSING, one.volume, f"volume {one.volume}: {last}: {why}", BACKUP_ADVICE)
+
+
+def _has_caught_up(node: NodeView) -> bool:
+    return node.answers and node.reachable and node.lag is not None and node.lag <= LAG_MAX
+
+
+def _without_vote(name: str) -> Problem:
+    advice = f"make it a voter with `keelfs cluster promote {name}`"
+    return Problem(Kind.NODE_WITHOUT_VOTE, name, f"{name} has caught up but has no vote", advice)
+
+
+def of_mirror(mirror: changelog_pb2.MirrorStatusReply) -> Problem | None:
+    """What is wrong with this cluster as a mirror; None if nothing is, or if it is no mirror."""
+    behind_ms = max(mirror.lag_ms, mirror.silent_ms)
+    if not mirror.mirrors or not (mirror.trouble or mirror.data_trouble or behind_ms > MIRROR_LAG_MAX_MS):
+        return None
+    text = f"is {age_text(behind_ms // 1000)} behind its source"
+    if mirror.trouble or mirror.data_trouble:
+        text = "does not follow its source" if mirror.trouble else "does not copy its source's data"
+    return Problem(Kind.MIRROR_BEHIND, "", f"this mirror {text}", "see the details with `keelfs mirror status`")

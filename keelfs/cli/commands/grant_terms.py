@@ -18,7 +18,7 @@ from keelfs.core.errors import FsError
 class Terms:
     """What a grant or a token allows."""
 
-    heading: ClassVar[str] = "Terms"
+    heading: ClassVar[str] = "Access"
 
     mode: Annotated[Mode, typer.Option("--mode", help="What may be done with files.")] = Mode.READ_WRITE
     users: Annotated[

@@ -39,7 +39,7 @@ TargetArgument = Annotated[
 class Whose:
     """The options that select a directory, user or group."""
 
-    heading: ClassVar[str] = "Whose quota"
+    heading: ClassVar[str] = "Account"
 
     path: Annotated[str, typer.Option("--path", help="Directory below TARGET. Default: TARGET itself.")] = ""
     uid: Annotated[str, typer.Option("--uid", help="User, by number or name.")] = ""

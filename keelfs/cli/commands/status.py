@@ -45,8 +45,8 @@ def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
         "term": view.term,
         "quorum": view.quorum,
         "may_lose": verdict.may_lose,
-        "problems": list(verdict.problems),
-        "warnings": list(view.warnings),
+        "problems": [asdict(one) for one in verdict.problems],
+        "warnings": [asdict(one) for one in view.warnings],
         "cas": [one._asdict() for one in view.cas],
         "backups": [one._asdict() for one in view.backups],
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import asdict
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
@@ -69,7 +70,7 @@ def describe(reading: Reading) -> dict[str, Any]:
     """A complete reading as JSON (schema in docs/reference/json.md)."""
     assert reading.view is not None
     verdict = cluster_view.judge(reading.view)
-    health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": list(verdict.problems)}
+    health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": [*map(asdict, verdict.problems)]}
     return health | _fields(reading.overview) | {"mounts": [_fields(one) for one in reading.mounts.mounts]}
 
 

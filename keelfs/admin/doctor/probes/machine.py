@@ -116,11 +116,12 @@ def _clock_sync() -> facts.ClockSync | facts.Unknown:
 
 def _server(directory: DataDirectory) -> facts.Server:
     blocker = next((why for name, why in _BLOCKERS.items() if (directory.path / name).exists()), "")
+    node = None
     try:
-        node_settings.read(directory.path)
+        node = node_settings.read(directory.path)
     except ClientError as error:
         blocker = str(error)
-    return facts.Server(local_plan.holder(directory.path / LOCK), directory.start, blocker)
+    return facts.Server(local_plan.holder(directory.path / LOCK), directory.start, blocker, node.name if node else "")
 
 
 def _server_descriptors(data: Path) -> facts.Descriptors | facts.Unknown:

@@ -10,6 +10,7 @@ from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.admin.node import cluster_view
+from keelfs.admin.node.problems import Kind
 from keelfs.base.console import age_text, counted, duration_text, size_text
 from keelfs.metaserver.access.tokens import SKEW_S
 
@@ -21,12 +22,11 @@ _OFFSET_MAX_S: Final = 2.0
 def health(fact: facts.Health) -> Verdicts:
     view = fact.view
     verdict = cluster_view.judge(replace(view, backups=()))  # they have a check of their own
-    advice = "run keelfs doctor DATA_DIRECTORY on the node's machine; keelfs status shows all nodes"
-    for text in verdict.problems:
-        what, _, remedy = text.partition("; ")
-        yield problem(what, remedy or advice, down=verdict.level is cluster_view.Level.DOWN)
-    for text in view.warnings:
-        yield warning(*text.partition("; ")[::2])
+    for one in verdict.problems:
+        silent = one.subject if one.kind is Kind.NODE_SILENT else None
+        yield problem(one.text, one.advice, down=verdict.level is cluster_view.Level.DOWN, silent=silent)
+    for one in view.warnings:
+        yield warning(one.text, one.advice)
     if not verdict.problems:
         yield ok(
             f"{view.leader} leads, {view.together} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
@@ -35,9 +35,9 @@ def health(fact: facts.Health) -> Verdicts:
 
 def backups(fact: facts.Health) -> Verdicts:
     every = fact.view.backups
-    troubles = [text for one in every if (text := cluster_view.backup_trouble(one))]
-    for text in troubles:
-        yield problem(text, cluster_view.WHAT_TO_DO)
+    troubles = [one for one in cluster_view.judge(fact.view).problems if one.kind is Kind.BACKUP_MISSING]
+    for trouble in troubles:
+        yield problem(trouble.text, trouble.advice)
     if off := [one.volume for one in every if not one.interval_s]:
         yield warning(f"backups are off for {', '.join(off)}", "keelfs volume set URL --backup-interval 1h")
     if every and not troubles and not off:

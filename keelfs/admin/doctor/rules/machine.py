@@ -149,10 +149,14 @@ def server(fact: facts.Server) -> Verdicts:
         yield ok(f"process {fact.pid} runs")
     elif fact.blocker:
         yield problem(
-            f"the server cannot start: {fact.blocker}", "see 'Starting a server' in docs/operations/troubleshooting.md"
+            f"the server cannot start: {fact.blocker}",
+            "see 'Starting a server' in docs/operations/troubleshooting.md",
+            silent=fact.name,
         )
     else:
-        yield problem("no server runs", f"its log says why it ended; start it with systemd, or with: {fact.start}")
+        yield problem(
+            "no server runs", f"its log says why it ended; start it with systemd, or with: {fact.start}", silent=fact.name
+        )
 
 
 def space(fact: facts.Space) -> Verdicts:

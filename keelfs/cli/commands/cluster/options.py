@@ -32,7 +32,7 @@ DataOption = Annotated[Path, typer.Option("--data", help="Data directory of the 
 class NodeAddresses:
     """The options for the name and addresses of a node that a command creates."""
 
-    heading: ClassVar[str] = "Name and addresses"
+    heading: ClassVar[str] = "Node address"
 
     name: Annotated[str, typer.Option(help="Name of the node: up to 32 characters of a-z, 0-9 and '-'.")]
     client: Annotated[str, typer.Option("--listen", help="Address for clients, host:port.")]
@@ -44,7 +44,7 @@ class NodeAddresses:
 class NodeAccess:
     """The options for how others reach that node."""
 
-    heading: ClassVar[str] = "How others reach the node"
+    heading: ClassVar[str] = "Node access"
 
     advertise_client: Annotated[str, typer.Option(help="Address announced to clients, if it is not --listen.")] = ""
     advertise_admin: Annotated[str, typer.Option(help="Administration address announced to others, if it is not --admin.")] = ""

@@ -44,7 +44,7 @@ _PLACES: Final = {"meta_s": "metadata service", "store_s": "object store", "lock
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    heading: ClassVar[str] = "Which operations"
+    heading: ClassVar[str] = "Filter"
 
     operation: Annotated[str, typer.Option(help="Only these operations, separated by commas.")] = ""
     process: Annotated[str, typer.Option(help="Only the process with this name or ID.")] = ""

@@ -1,0 +1,41 @@
+"""What can be wrong with a cluster. `keelfs status`, `top`, the doctor and the dashboard all show these same records."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+
+class Kind(enum.StrEnum):
+    """The values appear in JSON (docs/reference/json.md)."""
+
+    NO_LEADER = "no-leader"
+    NO_MAJORITY = "no-majority"
+    NODE_SILENT = "node-silent"
+    NODE_WRONG_DATA = "node-wrong-data"
+    NODE_DISCONNECTED = "node-disconnected"
+    NODE_BEHIND = "node-behind"
+    NODE_READ_ONLY = "node-read-only"
+    NODE_WITHOUT_VOTE = "node-without-vote"
+    VOLUME_DAMAGED = "volume-damaged"
+    STORE_LOST = "store-lost"
+    BACKUP_MISSING = "backup-missing"
+    CERTIFICATE_EXPIRING = "certificate-expiring"
+    CLOCK_WRONG = "clock-wrong"
+    CLOCK_JUMPED = "clock-jumped"
+    LEADER_STALLED = "leader-stalled"
+    MIRROR_BEHIND = "mirror-behind"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """`subject` names a node, volume or client; it is empty for the whole cluster. `text` says what is wrong, and `advice` what
+    to do. Both start in lower case and have no full stop; commands in them stand between backticks."""
+
+    kind: Kind
+    subject: str
+    text: str
+    advice: str
+
+    def __str__(self) -> str:
+        return f"{self.text}; {self.advice}"
