@@ -102,7 +102,6 @@ class MountConfig(ClientConfig):
     passthrough_bytes: int = 0  # 0 = no passthrough
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
-    dir_cache_s: float = 0.0
     driver: str = "kernel"
     status_socket: Path | None = None  # storing_status.py
     version: str = ""  # for reports
@@ -301,8 +300,6 @@ def _file_system(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
         negative_ttl_s=entry_ttl_s,
-        dir_cache_s=config.dir_cache_s,
-        open_cache_s=config.open_cache_s,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),

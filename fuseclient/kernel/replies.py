@@ -120,8 +120,6 @@ def _open_flags(file: Opened) -> int:
     flags = 0
     if file.keep_cache:
         flags = p.FOPEN_KEEP_CACHE
-    if file.cache_dir:
-        flags |= p.FOPEN_CACHE_DIR
     if file.direct_io:
         flags |= p.FOPEN_DIRECT_IO | p.FOPEN_PARALLEL_DIRECT_WRITES
     if file.backing:

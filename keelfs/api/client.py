@@ -39,7 +39,6 @@ class Client:
         self.config, self.meta, self.parts = config, meta, parts
         self._stack = stack
         options = Options(
-            open_cache_s=config.open_cache_s,
             strong=config.consistency == "strong",
             atime=NOATIME if self.is_read_only else RELATIME,
             acl=meta.settings.acl,

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, Literal, TypedDict, cast
 
 from keelfs.api.errors import OsErrors
-from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.base.quantity import parse_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.tls import Access, TlsFiles
@@ -32,7 +32,6 @@ class Options(TypedDict, total=False):
     cache_size: int | str
     cache_group: str  # read through this group, with weight 0
     buffer_size: int | str
-    open_cache: float | str
     consistency: Literal["local", "session", "strong"]
     prefetch: bool
     leases: bool  # take exclusive leases: changes return before they are durable
@@ -76,7 +75,6 @@ def config_of(url: str, options: Options) -> Config:
             group=_group(options.get("cache_group", ""), cache_bytes),
             buffer_bytes=parse_size(site.buffer_size, ValueError),
             prefetch=options.get("prefetch", True),
-            open_cache_s=parse_duration(site.open_cache, ValueError),
             consistency=site.consistency,
             squash=Squash(site.squash),
             access=_access(parsed, site, options),

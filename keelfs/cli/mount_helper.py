@@ -28,8 +28,8 @@ CREDENTIALS: Final = "credentials"
 #: Options of `keelfs mount` with a value, in fstab's spelling.
 SETTINGS: Final = frozenset(
     (
-        *("cache_dir", "cache_size", "buffer_size", "attr_cache", "attr_timeout", "entry_cache", "entry_timeout", "dir_cache"),
-        *("open_cache", "consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
+        *("cache_dir", "cache_size", "buffer_size", "attr_cache", "entry_cache"),
+        *("consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
     )

@@ -73,7 +73,6 @@ class ClientConfig:
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
     prefetch: bool = True  # warmup/learning.py
-    open_cache_s: float = 0.0
     consistency: str = "session"
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: Access = field(default_factory=Access)

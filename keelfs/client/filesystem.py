@@ -50,8 +50,6 @@ class Options:
     entry_ttl_s: float = 1.0
     attr_ttl_s: float = 1.0
     negative_ttl_s: float = 1.0
-    dir_cache_s: float = 0.0
-    open_cache_s: float = 0.0
     hold_after_s: float = HOLD_AFTER_S
     atime: str = RELATIME
     attrs_max: int = ATTRS_MAX
@@ -119,8 +117,8 @@ class FileSystem:
         self._data = data
         known = self.known = _caches(meta, data, room, options, clock)
         times = self._times = AccessTimes(known, options.atime)
-        names = Namespace(known, listings := Listings(known, times, clock, options.page_entries, options.dir_cache_s))
-        files = self.io = FileIo(known, names, times, options.open_cache_s)
+        names = Namespace(known, listings := Listings(known, times, clock, options.page_entries))
+        files = self.io = FileIo(known, names, times)
         locks = self.locks = Locks(known, files)
         idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)

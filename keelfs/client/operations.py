@@ -67,7 +67,6 @@ class Opened(NamedTuple):
     fh: int
     keep_cache: bool = False  # the kernel's cached pages are still valid
     direct_io: bool = False
-    cache_dir: bool = False  # the kernel may cache the listing
     backing: int = 0  # the kernel's number of a local file that it uses instead (docs/concepts/passthrough.md)
 
 

@@ -59,8 +59,6 @@ class Settings(BaseSettings):
     passthrough: str = "0"
     attr_cache: str = "1s"
     entry_cache: str = "1s"
-    dir_cache: str = "0s"
-    open_cache: str = "0s"
     consistency: str = "session"
     squash: str = "none"
     driver: str = "kernel"

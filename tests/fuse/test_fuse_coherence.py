@@ -36,7 +36,7 @@ class Pair:
 @pytest.fixture(scope="module")
 def keeping(cluster: Cluster) -> Iterator[Path]:
     """A mount that keeps everything for as long as it is let."""
-    caches = ("--attr-cache", LONG, "--entry-cache", LONG, "--dir-cache", LONG)
+    caches = ("--attr-cache", LONG, "--entry-cache", LONG)
     yield cluster.mount("keeping", *caches)
     cluster.unmount("keeping")
 

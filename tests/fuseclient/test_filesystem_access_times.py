@@ -124,8 +124,8 @@ async def test_a_full_batch_goes_at_once(fs: FileSystem, meta: LocalMeta) -> Non
 
 
 async def test_an_open_on_trust(meta: LocalMeta) -> None:
-    now = [100.0]
-    fs = mount(meta, open_cache_s=10, hold_after_s=0, atime=NOATIME, clock=lambda: now[0])
+    meta.cached_opens = True
+    fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
 
     async def asked(flags: int = os.O_RDONLY) -> bool:
@@ -149,14 +149,13 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
     assert not await asked()
     assert await asked(os.O_WRONLY)
     assert not await asked()
-    now[0] += 10
-    assert await asked()
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
     assert await asked()
 
 
 async def test_only_opens_on_trust_that_last_are_held(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
-    fs = mount(meta, open_cache_s=1000, hold_after_s=0.001, atime=NOATIME)
+    meta.cached_opens = True
+    fs = mount(meta, hold_after_s=0.001, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
     asked, read = [], meta.read
@@ -181,7 +180,8 @@ async def test_a_file_whose_pages_are_kept_is_opened_without_its_map(meta: Local
 
 
 async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
-    fs = mount(meta, open_cache_s=10, hold_after_s=0, atime=NOATIME)
+    meta.cached_opens = True
+    fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
     await answer(fs.getattr(ROOT, None))  # takes the release along

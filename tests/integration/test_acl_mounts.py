@@ -21,7 +21,7 @@ from tests.waiting import wait_for
 
 #: Far below the kernel's minute, far above what a loaded machine needs.
 SOON_S = 5.0
-KEEPING = ("--attr-timeout", "60s", "--entry-timeout", "60s")
+KEEPING = ("--attr-cache", "60s", "--entry-cache", "60s")
 LIST = "u::rw-,u:4101:r--,g::---,g:4202:rw-,m::rw-,o::---"
 
 

@@ -270,7 +270,6 @@ def test_created_is_an_entry_and_an_open_file() -> None:
         (Opened(3), 0),
         (Opened(3, keep_cache=True), 2),
         (Opened(3, direct_io=True), 1 | 64),
-        (Opened(3, keep_cache=True, cache_dir=True), 2 | 8),
     ],
 )
 def test_open_flags(file: Opened, flags: int) -> None:

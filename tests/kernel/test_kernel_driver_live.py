@@ -292,7 +292,6 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
     assert file.read_bytes() == b"newer"
 
     # a name that goes, one that comes (and is known not to exist), and the listing
-    mnt.toy.cache_dir = True
     assert os.listdir(mnt.path) == ["file"]
     assert not (mnt.path / "other").exists()
     root = mnt.toy.nodes[mnt.toy.root]

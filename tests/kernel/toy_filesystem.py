@@ -60,7 +60,6 @@ class ToyFilesystem:
         self.direct_io = False
         self.keep_cache = False
         self.cut_off = False
-        self.cache_dir = False
         self._hanging: list[asyncio.Future[None]] = []
 
     def attach_kernel(self, cache: KernelCache) -> None:
@@ -379,7 +378,7 @@ class ToyFilesystem:
 
     def opendir(self, ino: int, caller: Caller) -> Opened:
         self.open_files += 1
-        return Opened(ino, cache_dir=self.cache_dir, keep_cache=self.cache_dir)
+        return Opened(ino)
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
         self.calls.append(("readdir", plus))

@@ -37,12 +37,7 @@ def describe(one: backups.Backup) -> dict[str, Any]:
 
 def run(
     url: Annotated[str, typer.Argument(metavar="[URL]", help="A volume, or a server for all of its volumes.")] = "",
-    due: Annotated[
-        bool,
-        typer.Option(
-            "--due", help="Only if this node is the leader, and only backups that are due. Servers run this themselves."
-        ),
-    ] = False,
+    due: Annotated[bool, typer.Option("--due", hidden=True)] = False,  # for servers: at the leader, what is due
     on_server: Annotated[
         bool, typer.Option("--on-server", help="Let the leader make the backup. The role operator needs this.")
     ] = False,

@@ -217,9 +217,7 @@ def copy(
     rate: Annotated[str, typer.Option(help="Largest copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
     threads: Annotated[int, typer.Option(min=1, max=256, help="Number of blocks to copy in parallel.")] = 8,
     deep: Annotated[bool, typer.Option("--deep", help="Also read existing copies, and replace damaged ones.")] = False,
-    follow: Annotated[
-        bool, typer.Option("--follow", help="Keep running and copy new data. The mirror's servers run this themselves.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", hidden=True)] = False,  # for servers: keep copying new data
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:

@@ -49,8 +49,6 @@ KernelOptions = Annotated[
 AttrCacheOption = Annotated[
     str,
     typer.Option(
-        "--attr-cache",
-        "--attr-timeout",
         help="How long the kernel caches attributes.",
         rich_help_panel=_CACHING,
         show_default="1s",
@@ -59,23 +57,9 @@ AttrCacheOption = Annotated[
 EntryCacheOption = Annotated[
     str,
     typer.Option(
-        "--entry-cache",
-        "--entry-timeout",
         help="How long the kernel caches names.",
         rich_help_panel=_CACHING,
         show_default="1s",
-    ),
-]
-DirCacheOption = Annotated[
-    str,
-    typer.Option(
-        help="How long the kernel caches directory listings; 0 = not at all.", rich_help_panel=_CACHING, show_default="0s"
-    ),
-]
-OpenCacheOption = Annotated[
-    str,
-    typer.Option(
-        help="How long to trust the open cache where the server does not guard it.", rich_help_panel=_CACHING, show_default="0s"
     ),
 ]
 PassthroughOption = Annotated[
@@ -164,8 +148,6 @@ def mount(
     passthrough: PassthroughOption = "",
     attr_cache: AttrCacheOption = "",
     entry_cache: EntryCacheOption = "",
-    dir_cache: DirCacheOption = "",
-    open_cache: OpenCacheOption = "",
     consistency: ConsistencyOption = "",
     squash: Annotated[
         str, typer.Option(help="Users to squash: none, root or all.", rich_help_panel=_SQUASH, show_default="none")
@@ -211,8 +193,6 @@ def mount(
             passthrough_bytes=parse_size(passthrough or defaults.passthrough),
             attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(entry_cache or defaults.entry_cache),
-            dir_cache_s=parse_duration(dir_cache or defaults.dir_cache),
-            open_cache_s=parse_duration(open_cache or defaults.open_cache),
             consistency=consistency or defaults.consistency,
             squash=_squash(squash or defaults.squash, anon_uid, anon_gid),
             driver=driver or defaults.driver,

@@ -40,10 +40,13 @@ from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
+#: Headings in `--help`.
+_LIMITS, _LAYOUT = "Limits", "Layout (cannot be changed later)"
+
 AclOption = Annotated[bool, typer.Option(help="Support POSIX ACLs.")]
 CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, as far as they shrink.")]
 _TRASH_HELP = "Keep removed files in .trash for this many days; 0 = no trash."
-TrashOption = Annotated[int, typer.Option(min=0, max=36500, help=_TRASH_HELP)]
+TrashOption = Annotated[int, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)]
 TargetArgument = Annotated[str, typer.Argument(metavar="URL|PATH", help="keel://host[:port]/volume, or a path on a mount.")]
 UrlArgument = Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume")]
 
@@ -93,10 +96,16 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
 def format_volume(
     url: UrlArgument,
     store: Annotated[str, typer.Option(help="Object store: file:///path or s3://bucket/prefix?endpoint=URL&region=NAME.")],
-    block_size: Annotated[str, typer.Option(help="Size of an object: a power of two from 64KiB to 64MiB.")] = "4MiB",
-    inline: Annotated[str, typer.Option(help="Store writes up to this size in the metadata: 0 to 64KiB.")] = "4KiB",
-    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.")] = "0",
-    inodes: Annotated[int, typer.Option(min=0, help="Largest number of inodes; 0 = as the capacity implies.")] = 0,
+    block_size: Annotated[
+        str, typer.Option(help="Size of an object: a power of two from 64KiB to 64MiB.", rich_help_panel=_LAYOUT)
+    ] = "4MiB",
+    inline: Annotated[
+        str, typer.Option(help="Store writes up to this size in the metadata: 0 to 64KiB.", rich_help_panel=_LAYOUT)
+    ] = "4KiB",
+    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "0",
+    inodes: Annotated[
+        int, typer.Option(min=0, help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
+    ] = 0,
     acl: AclOption = True,
     trash_days: TrashOption = 1,
     durability: DurabilityOption = None,
@@ -164,21 +173,32 @@ def show_volume(target: TargetArgument, admin_at: AdminOption = "", as_json: Jso
 def set_volume(
     target: TargetArgument,
     acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
-    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.")] = "",
-    inodes: Annotated[str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.")] = "",
-    backup_interval: Annotated[str, typer.Option(help="Time between backups of the metadata; 0 = no backups.")] = "",
-    backups: Annotated[int | None, typer.Option(min=1, help="Number of backups to keep.")] = None,
-    trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP)] = None,
+    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "",
+    inodes: Annotated[
+        str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
+    ] = "",
+    backup_interval: Annotated[
+        str, typer.Option(help="Time between backups of the metadata; 0 = no backups.", rich_help_panel="Backups")
+    ] = "",
+    backups: Annotated[int | None, typer.Option(min=1, help="Number of backups to keep.", rich_help_panel="Backups")] = None,
+    trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)] = None,
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
     add_source: Annotated[
         list[str] | None,
-        typer.Option(metavar="URL", help="Let `import` use the objects below this s3:// prefix in place. Repeatable."),
+        typer.Option(
+            metavar="URL",
+            help="Let `import` use the objects below this s3:// prefix in place. Repeatable.",
+            rich_help_panel="Import in place",
+        ),
     ] = None,
     remove_source: Annotated[
-        list[str] | None, typer.Option(metavar="URL", help="Stop reading this source. Files that still use it give EIO.")
+        list[str] | None,
+        typer.Option(
+            metavar="URL", help="Stop reading this source. Files that still use it give EIO.", rich_help_panel="Import in place"
+        ),
     ] = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,

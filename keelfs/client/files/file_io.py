@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from keelfs.client.files.access_times import AccessTimes
     from keelfs.client.files.metadata_cache import MetadataCache
     from keelfs.client.files.namespace import Namespace
-    from keelfs.client.files.open_cache import Described
     from keelfs.client.files.shelter import Shelter
     from keelfs.client.operations import Buffer
     from keelfs.client.session.terms import Terms
@@ -56,14 +55,12 @@ _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(self, known: MetadataCache, names: Namespace, times: AccessTimes, open_cache_s: float = 0.0) -> None:
-        """`open_cache_s`: how long the open cache is used even if the service does not offer cached opens."""
+    def __init__(self, known: MetadataCache, names: Namespace, times: AccessTimes) -> None:
         self._late = known.late_holds
         self._late.on_due = self._hold_behind
         self._cached = known.opens
         self._known = known
         self._times = times
-        self._open_cache_s = open_cache_s
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
         self.shelter: Shelter | None = None  # without one, written data that cannot be committed is discarded
@@ -136,7 +133,7 @@ class FileIo:
             if leased and self._known.pages.get(ino) == version:
                 return self._open_leased(attr, flags)
             known = None if leased or self._late.removals else self._cached.get(ino)
-            if known is not None and known.data_version == version and self._is_trusted(known):
+            if known is not None and known.data_version == version and self._meta.cached_opens:
                 return self._open_cached(attr, flags, known.first)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
             self._require_mode(attr or await self._ask_attr(ino), flags)
@@ -148,9 +145,6 @@ class FileIo:
             self._closed(file)
             raise
         return self._opened(file, flags, attr)
-
-    def _is_trusted(self, known: Described) -> bool:
-        return self._meta.cached_opens or self._cached.age_s(known) < self._open_cache_s
 
     def _open_leased(self, attr: Attr, flags: int) -> Opened:
         """Open without a request: no other mount can have changed the file, and the kernel may still have its pages."""

@@ -51,11 +51,9 @@ class Listings:
         times: AccessTimes,
         clock: Callable[[], float],
         page_entries: int = PAGE_ENTRIES,
-        dir_cache_s: float = 0.0,
     ) -> None:
         self._known = known
         self._times = times
-        self._dir_cache_s = dir_cache_s
         self._meta = known.meta
         self._attrs = known.attrs
         self._dirs = known.dirs
@@ -69,17 +67,7 @@ class Listings:
         fh = self._handles.open_dir(ino)
         if self._known.always_asks:
             self._dirs.drop(ino)
-        if not self._dir_cache_s or self._known.always_asks:
-            return Opened(fh)
-        # The kernel caches the listing read through this handle, and answers from it while it is recent enough.
-        kept, now = self._known.kept_listings, self._clock()
-        since = kept.get(ino)
-        keep = since is not None and now - since < self._dir_cache_s
-        if keep:
-            self._times.note_unasked_if_due(ino)
-        else:
-            kept.put(ino, now)
-        return Opened(fh, keep_cache=keep, cache_dir=True)
+        return Opened(fh)
 
     def releasedir(self, ino: int, fh: int) -> None:
         handle = self._handles.dirs.pop(fh, None)

@@ -40,7 +40,6 @@ _AWAY_S: Final = 5.0
 _PIECE: Final = 500
 _PAGES_MAX: Final = 100_000
 _TARGETS_MAX: Final = 20_000
-_LISTINGS_MAX: Final = 20_000
 
 _log = get_logger(__name__)
 
@@ -74,15 +73,13 @@ class MetadataCache:
         self.dirs = DirCache(entries_max, huge)
         self.files: dict[int, OpenFile] = {}
         self.handles = Handles()
-        self.opens = OpenCache(clock)
+        self.opens = OpenCache()
         self.late_holds = LateHolds(hold_after_s)
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = AbsentXattrs()
         self.again = SecondLooks(meta.release)
         #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
-        #: directory -> when the kernel began to cache its listing (`--dir-cache`)
-        self.kept_listings: Recent[int, float] = Recent(_LISTINGS_MAX)
         self._kernel_ttl_s = kernel_ttl_s
         self._names_expire_s = 0.0  # by the loop's clock, for kernels that cannot drop all names at once
         self._expires_soon = kernel_ttl_s <= _SOON_S
@@ -192,7 +189,6 @@ class MetadataCache:
             parent, name = entry.parent, entry.name
             self.dirs.doubt(parent, name)
             self.attrs.drop(parent)
-            self.kept_listings.drop(parent)
             if self.kernel is not None:
                 self.kernel.invalidate_entry(parent, name)
 
@@ -214,7 +210,6 @@ class MetadataCache:
     def _leased_elsewhere(self, ino: int) -> None:
         """Another mount will change the directory without further notice. The kernel may have cached any name as missing."""
         self.dirs.forget(ino)
-        self.kept_listings.drop(ino)
         if self.kernel is not None and not self.kernel.look_up_again():
             self._names_expire_s = asyncio.get_running_loop().time() + self._kernel_ttl_s
 
@@ -241,7 +236,6 @@ class MetadataCache:
         self.dirs.clear(self.files)
         self.xattrs.clear()
         self.opens.clear()
-        self.kept_listings.clear()
         for file in self.files.values():
             file.stale = True
             if self.kernel is not None:

@@ -24,9 +24,8 @@ _EXTENTS_MAX: Final = 2
 
 
 class Described(NamedTuple):
-    """What the service said about a file at `asked_s`. `first`: the map of chunk 0 at `data_version`, if it is small."""
+    """What the service said about a file. `first`: the map of chunk 0 at `data_version`, if it is small."""
 
-    asked_s: float
     data_version: int
     first: ChunkMap | None
 
@@ -34,23 +33,19 @@ class Described(NamedTuple):
 class OpenCache:
     """An entry is valid until the file is invalidated."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._files: Recent[int, Described] = Recent(_FILES_MAX)
         self.get, self.drop, self.clear = self._files.get, self._files.drop, self._files.clear
 
     def put(self, ino: int, data_version: int, first: ChunkMap | None = None) -> None:
         """The service has described a file that has a name, and no invalidation has overtaken the answer."""
-        self._files.put(ino, Described(self._clock(), data_version, _kept(first)))
+        self._files.put(ino, Described(data_version, _kept(first)))
 
     def update(self, ino: int, data_version: int, first: ChunkMap | None) -> None:
         """Keep the map with which a file is closed. Compaction changes maps without an invalidation."""
         known = self.get(ino)
         if known is not None and first is not None and first is not known.first:
-            self._files.put(ino, Described(known.asked_s, data_version, _kept(first)))
-
-    def age_s(self, known: Described) -> float:
-        return self._clock() - known.asked_s
+            self._files.put(ino, Described(data_version, _kept(first)))
 
 
 def _kept(first: ChunkMap | None) -> ChunkMap | None:
