@@ -38,6 +38,7 @@ from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import configure_logs, get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
@@ -131,7 +132,7 @@ class Server:
         sessions_max = descriptors.sessions(config.sessions_max, descriptor_limit.raised(config.sessions_max))
         self.config = config = replace(config, sessions_max=sessions_max)
         self._end: asyncio.Future[ServerError | None] = asyncio.get_running_loop().create_future()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks()
         self._recovered = False
         self._role_change = asyncio.Event()
         self._ready = Ready("", "")
@@ -303,9 +304,7 @@ class Server:
         """Shut down in the order given in the module docstring. Also cleans up after a failed start."""
         failed = self._end.done() and self._end.result() is not None
         await self._health.stop()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         if self._recovered and not failed:
             if self._cluster is not None:
                 self._cluster.abstain()  # the next leader may stop as well, and hand over to this node
@@ -377,7 +376,7 @@ class Server:
             except Exception as error:
                 self._fatal(error)
 
-        self._tasks.append(asyncio.create_task(guarded(), name=name))
+        self._tasks.start(guarded(), name)
 
     async def _watch_log(self) -> None:
         raise await asyncio.shield(self._replicator.failed)

@@ -33,6 +33,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.base import eager
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import Lane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
@@ -206,9 +207,7 @@ class KernelDriver:
                 pending.future.cancel()
         if futures:
             _, late = await asyncio.wait(futures, timeout=self._options.stop_grace_s)
-            for future in late:
-                future.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+            await cancel_all(late)
         await asyncio.to_thread(self._notifier.close)
         gone = self._port.nodes.clear()
         if gone:

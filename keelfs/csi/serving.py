@@ -20,6 +20,7 @@ from keelfs import __version__
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all
 from keelfs.csi.names import DRIVER
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
@@ -106,10 +107,7 @@ class OneAtATime:
 
     async def close(self) -> None:
         """Cancel the running operations."""
-        running = list(self._running.values())
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_all(self._running.values())
 
 
 class Identity(csi_pb2_grpc.IdentityServicer):

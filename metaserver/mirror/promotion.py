@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
+from keelfs.base.tasks import cancel_all
 from keelfs.core import entry as ops
 from keelfs.core.cluster import claims, succession
 from keelfs.core.cluster.succession import Handover
@@ -61,9 +62,7 @@ async def successor(resources: ServerResources) -> Any:
     except TimeoutError:
         _log.warning("not every mirror could be asked whether it has taken over", seconds=ASK_S)
     finally:
-        for task in asked:
-            task.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await cancel_all(asked)
         for other, _ in others:
             await other.aclose()
     return found

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final, cast
 import grpc
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all
 from keelfs.metaserver.access.caller import Caller, of_connection
 from keelfs.metaserver.admin.call import Connection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
@@ -96,9 +97,7 @@ class AdminPort:
 
     async def stop(self, grace_s: float) -> None:
         """Accept no new calls; running ones get `grace_s` to finish."""
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.gather(self._watching, return_exceptions=True)
+        await cancel_all([self._watching])
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers), return_exceptions=True)
         await self._listener.close(grace_s)
         if self._inside >= 0:

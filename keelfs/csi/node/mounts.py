@@ -13,6 +13,7 @@ from keelfs.base.console import second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
+from keelfs.base.tasks import cancel_all
 from keelfs.csi.names import MOUNT_LABEL
 from keelfs.csi.node import caches, child
 from keelfs.csi.node.child_calls import Call
@@ -57,10 +58,7 @@ class Mounts:
 
     async def close(self) -> None:
         """Leave the mounts to their pods."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._tasks.values())
 
     def of(self, volume_id: str) -> Mount | None:
         return next((mount for mount in self if volume_id in mount.record.volumes), None)
