@@ -36,7 +36,8 @@ from keelfs.client.assembly import (
 )
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
 from keelfs.client.filesystem import FileSystem, Options
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
+from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.squash import Squash, SquashedFileSystem
@@ -52,6 +53,7 @@ from keelfs.fuseclient.passthrough.lifetime import passing_through
 from keelfs.fuseclient.storing_status import listing_of, storing_status
 from keelfs.objects.durations import StoreMeter
 from keelfs.objects.stores import is_local
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -164,13 +166,11 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
     pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
-    name, consistency = f"{socket.gethostname()}:{config.mountpoint} (process {pid})", CONSISTENCY[config.consistency]
-    leases = not (options.sync or options.dirsync)  # with leases, the mount answers before the servers have a change
-    if config.worker is not None:
-        return await config.worker.connect(config.url, name, config.access, consistency, leases=leases)
-    return await (LeasingClient if leases else MetaClient).connect(
-        config.url, name, access=config.access, consistency=consistency
-    )
+    name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
+    router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
+    connect = MetaClient.connect if config.worker is None else config.worker.connect
+    attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
+    return await connect(config.url, name, access=config.access, options=attach, router=router)
 
 
 async def _serve_parts(
@@ -260,14 +260,13 @@ async def _export_later(exporter: Exporter, meta: MetaClient, statistics: Statis
 
 
 def _warn_of_new_terms(meta: MetaClient) -> None:
-    first, follow = meta.terms, meta.on_settings
+    first = meta.terms
 
-    def warn(settings: VolumeSettings) -> None:
-        follow(settings)
-        if (first.read_only and not meta.terms.read_only) or first.squash != meta.terms.squash:
+    def warn(attachment: Attachment) -> None:
+        if (first.read_only and not attachment.terms.read_only) or first.squash != attachment.terms.squash:
             log.warning("the grant has changed, but the kernel keeps its options; mount again to use the grant fully")
 
-    meta.on_settings = warn
+    meta.events.attached.subscribe(warn)
 
 
 def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:

@@ -57,7 +57,8 @@ def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) -> Abs
             files, size = data.unsaved()
             failed, lost = storing.result() if done else (0, False)
             line = {"files": files, "bytes": size, "connected": meta.connected, "done": done, "failed": failed, "lost": lost}
-            longer = {"longer_s": meta.lease_s - LEASE_S} if meta.lease_s > LEASE_S else {}  # older commands refuse the key
+            lease_s = meta.attachment.lease_s
+            longer = {"longer_s": lease_s - LEASE_S} if lease_s > LEASE_S else {}  # older commands refuse the key
             writer.write(json.dumps(line | longer).encode() + b"\n")
             await writer.drain()
 

@@ -219,7 +219,7 @@ def acknowledges_too_early() -> None:
         time.sleep(0.02)
         return write(notifier, message)
 
-    def take(acknowledger: Any, frame: Any, **_: bool) -> None:
+    def take(acknowledger: Any, frame: Any) -> None:
         acknowledger._pending[frame.notice] = True
         acknowledger._report()
 
@@ -230,16 +230,16 @@ def acknowledges_too_early() -> None:
 def returns_too_early() -> None:
     """A mount returns a leased directory, and answers fsync, and only sends its changes a moment later."""
     from keelfs.client.lease.journal import Journal
-    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.client.session.sender import RequestSender
 
-    original = MetaClient.change_behind
+    original = RequestSender.write_back
 
-    async def later(client: Any, request: Any) -> Any:
+    async def later(sender: Any, request: Any) -> Any:
         await asyncio.sleep(_LATER_S)
-        return await original(client, request)
+        return await original(sender, request)
 
     patch(Journal, when_answered=lambda journal, last, then: then())
-    patch(MetaClient, change_behind=lambda client, request: asyncio.ensure_future(later(client, request)))
+    patch(RequestSender, write_back=lambda sender, request: asyncio.ensure_future(later(sender, request)))
 
 
 def ignores_recalls() -> None:

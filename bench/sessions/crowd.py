@@ -99,7 +99,7 @@ class _Mounts:
             return made
 
         self._mounts = await asyncio.gather(*itertools.starmap(mount, enumerate(self._access)))
-        self._sessions = [one.session_id for one in self._mounts]
+        self._sessions = [one.meta.session_id for one in self._mounts]
         return len(set(self._sessions))
 
     async def listing(self) -> int:
@@ -108,11 +108,11 @@ class _Mounts:
 
     async def request(self) -> int:
         """Every mount needs an answer. Returns how many still have their first session."""
-        await asyncio.gather(*[one.read(pb.Request(getattr=pb.GetAttr(ino=one.root))) for one in self._mounts])
-        return sum(one.session_id == session for one, session in zip(self._mounts, self._sessions, strict=True))
+        await asyncio.gather(*[one.meta.read(pb.Request(getattr=pb.GetAttr(ino=one.meta.root))) for one in self._mounts])
+        return sum(one.meta.session_id == session for one, session in zip(self._mounts, self._sessions, strict=True))
 
     async def reconnects(self) -> int:
-        return sum(one.reconnects for one in self._mounts)
+        return sum(one.meta.connector.reconnects for one in self._mounts)
 
     async def invalidations(self) -> int:
         return sum(one.invalidations for one in self._mounts)

@@ -44,6 +44,11 @@ class SharedTime(LoopClock):
             if timer.callback is not None:
                 timer.callback()
 
+    async def sleep(self, delay_s: float) -> None:
+        """A client sleeps before it dials again. Thousands must not dial in the same iteration of the loop."""
+        await super().sleep(delay_s)
+        await self.turn()
+
     async def turn(self) -> None:
         """Wait until this process has time to begin something. It never waits for a server, so any number may be under way."""
         if not self._turns:

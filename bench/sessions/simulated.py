@@ -1,6 +1,6 @@
 """A mount without a kernel, caches and file data.
 
-It is the real metadata client, so it dials, renews its lease, acknowledges and times out as a mount does. This module adds
+It has the real metadata client, so it dials, renews its lease, acknowledges and times out as a mount does. This module adds
 what the other parts of a mount send: reports, polls of the delete queue, answers to recalls, access times.
 """
 
@@ -10,7 +10,7 @@ import asyncio
 import functools
 import random
 import time
-from typing import Any, Final, cast
+from typing import Final
 
 from bench.sessions import reports
 from bench.sessions.shared_time import SharedTime
@@ -20,9 +20,9 @@ from keelfs.client.attr import Attr
 from keelfs.client.data.delete_worker import CLAIM_SLICES, POLL_S
 from keelfs.client.files.listings import page_request
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.meta_stream import StreamEnded
+from keelfs.client.session.tls import Access
 from keelfs.client.statistics.reports import INTERVAL_S
-from keelfs.protocol.client_stream import ClientStream
+from keelfs.client.volume_url import VolumeUrl
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.report_pb2 import MountReport
@@ -38,62 +38,58 @@ def _summary(packed: bytes) -> tuple[int, int]:
     return len(page.entries), page.entries[-1].cookie
 
 
-class SimulatedMount(MetaClient):
-    """Create it with `connect` and a SharedTime as its clock, then call `begin`."""
+class SimulatedMount:
+    """Call `connect`, then `begin`."""
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self._session.unpack = lambda response: None
-        self.on_notification = self._notified
+    def __init__(self, meta: MetaClient, clock: SharedTime) -> None:
+        self.meta = meta
         self.invalidations = 0
         self._reporting: Timer | None = None
-        self._time = cast("SharedTime", self._clock)
+        self._time = clock
+        meta.session.unpack = lambda response: None
+        meta.events.notification.subscribe(self._notified)
+
+    @classmethod
+    async def connect(cls, url: VolumeUrl, name: str, *, access: Access, clock: SharedTime) -> SimulatedMount:
+        return cls(await MetaClient.connect(url, name, access=access, options=pb.Attach(leases=True), clock=clock), clock)
 
     def begin(self, number: int, *, is_slow: bool) -> None:
         """Start to report and to poll."""
         name = MountReport(version=__version__, host=reports.host_of(number), mountpoint="/mnt/data").SerializeToString()
-        self.on_stream = functools.partial(self._report, name, 1 + number % _LOADS, is_slow, time.monotonic())
-        self.on_stream()
+        self._report_now = functools.partial(self._report, name, 1 + number % _LOADS, is_slow, time.monotonic())
+        self.meta.events.stream_started.subscribe(self._report_now)
+        self._report_now()
         self._poll()
 
     async def list_directory(self, name: bytes) -> int:
         """Read a directory below the root as `ls -l` does, and open a file there. Returns the number of entries."""
         await self._time.turn()
-        ino = Attr((await self.read(pb.Request(lookup=pb.Lookup(parent=self.root, name=name)))).attr).ino
-        noted = self.change(pb.Request(note_reads=pb.NoteReads(inodes=[ino], atime_ns=time.time_ns())))
+        ino = Attr((await self.meta.read(pb.Request(lookup=pb.Lookup(parent=self.meta.root, name=name)))).attr).ino
+        noted = self.meta.change(pb.Request(note_reads=pb.NoteReads(inodes=[ino], atime_ns=time.time_ns())))
         total, cookie, eof = 0, 0, False
         while not eof:
-            page = await self.read(page_request(ino, cookie))
+            page = await self.meta.read(page_request(ino, cookie))
             parts = list(map(_summary, page.packed_entries)) or [(len(page.entries), page.entries[-1].cookie)]
             total, cookie, eof = total + sum(count for count, _ in parts), parts[-1][1], page.eof
-        await self.read(pb.Request(open=pb.Open(ino=ino + 1 + self.session_id % total, want_slices=True)))
+        await self.meta.read(pb.Request(open=pb.Open(ino=ino + 1 + self.meta.session_id % total, want_slices=True)))
         await noted
         return total
 
-    def _attach(self) -> pb.Attach:
-        attach = super()._attach()
-        attach.leases = True
-        return attach
-
-    async def _redial(self, ended: StreamEnded) -> ClientStream:
-        await self._time.turn()
-        return await super()._redial(ended)
-
     def _notified(self, notification: pb.Notification) -> None:
         if notification.HasField("recall"):
-            self.tell(pb.ClientFrame(returned=[notification.recall.ino]))
+            self.meta.sender.tell(pb.ClientFrame(returned=[notification.recall.ino]))
         self.invalidations += notification.HasField("inval_entry")
 
     def _report(self, name: bytes, load: int, is_slow: bool, began_s: float) -> None:
         if self._reporting is not None:
             self._reporting.cancel()
-        self._reporting = self._time.call_later(INTERVAL_S * random.uniform(0.9, 1.0), self.on_stream)
+        self._reporting = self._time.call_later(INTERVAL_S * random.uniform(0.9, 1.0), self._report_now)
         counters = reports.counters(load, 1 + int(time.monotonic() - began_s), is_slow)
-        self.tell_soon(pb.ClientFrame(report=name + counters))  # two encoded messages merge
+        self.meta.receiver.piggyback(pb.ClientFrame(report=name + counters))  # two encoded messages merge
 
     def _poll(self) -> None:
         def answered(answer: asyncio.Future[pb.Response]) -> None:
             answer.exception()
             self._time.call_later(POLL_S, self._poll)
 
-        self.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES))).add_done_callback(answered)
+        self.meta.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES))).add_done_callback(answered)

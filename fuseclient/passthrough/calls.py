@@ -53,9 +53,8 @@ class PassthroughCalls:
         self._io = files.io
         self._known = files.known
         self._read_bytes: Recent[int, int] = Recent(_COUNTED_MAX)
-        meta = files.known.meta
-        self._next_in_effect, meta.in_effect = meta.in_effect, self._in_effect
-        self._next_reset, meta.on_reset = meta.on_reset, self._reset
+        files.known.meta.events.in_effect.subscribe(self._in_effect)
+        files.known.meta.events.reset.subscribe(self._reset)
 
         self.root = files.root
         self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = files.entry_ttl_s, files.negative_ttl_s, files.attr_ttl_s
@@ -255,18 +254,15 @@ class PassthroughCalls:
     # changes elsewhere
 
     def _in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
-        cleared = self._next_in_effect(notifications)
         changed = {one.inval_inode.ino for one in notifications if one.inval_inode.data} & self._in_use.keys()
-        return _both([self._in_use[ino].follow() for ino in changed], cleared) if changed else cleared
+        return _followed([self._in_use[ino].follow() for ino in changed]) if changed else None
 
     def _reset(self, reason: str) -> None:
-        if self._next_reset is not None:
-            self._next_reset(reason)
         for copy in self._copies.table.values():
             copy.doubt()
         for copy in self._in_use.values():
             copy.follow()
 
 
-async def _both(rounds: list[asyncio.Future[bool]], cleared: Awaitable[None] | None) -> None:
-    await asyncio.gather(asyncio.wait(rounds, timeout=ACKNOWLEDGE_S), result_of(cleared))
+async def _followed(rounds: list[asyncio.Future[bool]]) -> None:
+    await asyncio.wait(rounds, timeout=ACKNOWLEDGE_S)

@@ -1,4 +1,4 @@
-"""Metadata clients that record their changes in the takeover journal, and resume the session of an earlier worker.
+"""Records a session's changes in the takeover journal, and resumes the session of an earlier worker.
 
 To the servers, a takeover is a lost connection: the session comes back, names its open files, and repeats its changes.
 """
@@ -6,31 +6,23 @@ To the servers, a takeover is a lost connection: the session comes back, names i
 from __future__ import annotations
 
 import asyncio
-import random
-from typing import TYPE_CHECKING, Final, Self
+from collections.abc import Callable, Iterable
+from typing import Final
 
-from keelfs.base.clock import LoopClock
-from keelfs.base.errors import ClientError, FsError
-from keelfs.base.exit_codes import ExitCode
+from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
 from keelfs.client.operations import FATTR_CTIME
-from keelfs.client.session.meta_client import MetaClient, Timeouts
-from keelfs.client.session.meta_stream import StreamEnd
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.session import NEVER, Limits, Session
+from keelfs.client.session.tls import Access
+from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover.changes import SavedSession
+from keelfs.fuseclient.takeover.journal import Journal
 from keelfs.fuseclient.takeover.requests import CURRENT
 from keelfs.protos import meta_pb2 as pb
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from keelfs.client.session.dialer import Found, NotFound
-    from keelfs.client.session.tls import Access
-    from keelfs.client.volume_url import VolumeUrl
-    from keelfs.fuseclient.takeover.journal import Journal
-
-    _Answer = asyncio.Future[pb.Response]
+_Answer = asyncio.Future[pb.Response]
 
 _OPENING: Final = ("create", "tmpfile")
 #: Changes that a request of the kernel must make only once. Commits have writes.py; locking again changes nothing.
@@ -45,10 +37,15 @@ _CREATED_S: Final = 10.0
 
 
 class RecordedSession(Session):
-    """Until a change is submitted, its `id` is the number of the kernel's request, or 0."""
+    """Until a change is submitted, its `id` is the number of the kernel's request, or 0.
 
-    def __init__(self, limits: Limits, journal: Journal) -> None:
-        super().__init__(limits)
+    `is_on_trial`: a new holder may have been given other servers than the mount's. That they do not know the session must cost
+    no lock, so until the first attach an expiry is not recorded. `was_dormant`: the session has expired in this process."""
+
+    def __init__(self, journal: Journal, *, is_on_trial: bool) -> None:
+        super().__init__(Limits())
+        self.was_dormant = False
+        self._is_on_trial = is_on_trial
         self._journal = journal
         self._changes = journal.changes
 
@@ -71,10 +68,19 @@ class RecordedSession(Session):
             queued.append((request, self.submit(request, change=True)))
         return queued
 
-    def note(self, volume_id: int, root: int) -> None:
-        """Record a new session."""
+    def accepted(self, attached: pb.Attached) -> None:
+        if self.was_dormant and self._is_on_trial:
+            self._journal.lose_locks()
+        self._is_on_trial = False
+        super().accepted(attached)
         if self._changes.session is None:
-            self._changes.note_session(SavedSession(self.id, self._last_seq, volume_id, root, self.secret))
+            self._changes.note_session(SavedSession(self.id, self._last_seq, attached.volume_id, attached.root, self.secret))
+
+    def expire(self, error: FsError) -> None:
+        self.was_dormant = True
+        if not self._is_on_trial:
+            self._journal.lose_locks()
+        super().expire(error)
 
     def submit(
         self,
@@ -117,105 +123,38 @@ class RecordedSession(Session):
                 self._changes.submitted(pb.Request.FromString(raw), uniques.get(seqs[number], 0))
 
 
-class RecordingClient(MetaClient):
-    """Create it with `start`. `on_repeated` must drop all caches: the outcome of a repeated change may be out of date."""
+class RepeatedChanges:
+    """Answers a change from the journal if the kernel repeats a request for which an earlier worker has made it.
+    `drop_caches` is called first, because that answer may be out of date."""
 
-    _journal: Journal
-    on_repeated: Callable[[], None]
-    _session: RecordedSession
-    _repeated: list[tuple[_Answer, pb.Response]]
-    #: The unanswered changes of earlier workers.
-    inherited: list[tuple[pb.Request, _Answer]]
-    #: The session in which earlier workers held their files open; 0 = none.
-    inherited_session = 0
-    #: Whether that session has expired since.
-    was_dormant = False
-    _needs_session = False
+    def __init__(self, journal: Journal, session: Session) -> None:
+        self.drop_caches: Callable[[], None] = lambda: None
+        self._journal = journal
+        self._session = session
+        self._loop = asyncio.get_running_loop()
+        self._due: list[tuple[_Answer, pb.Response]] = []
 
-    @classmethod
-    async def start(
-        cls,
-        url: VolumeUrl,
-        name: str,
-        access: Access,
-        consistency: pb.Consistency.ValueType,
-        journal: Journal,
-        *,
-        needs_session: bool,
-    ) -> Self:
-        """Like `connect`. If the journal has a session, this waits for the servers however long it takes.
-        `needs_session`: raise ClientError rather than begin another session."""
-        client = cls(url, name, access, LoopClock(), random.Random(), Timeouts(), Limits(), consistency)
-        client._journal, client._repeated, client.inherited = journal, [], []
-        before, client._session = client._session, RecordedSession(Limits(), journal)
-        client._session.on_unheard, client._session.on_cancelled = before.on_unheard, before.on_cancelled
-        client._needs_session = needs_session
-        saved = journal.changes.session
-        if saved is not None:
-            client._restore(saved)
-        client._follow()
-        stream = await (client._attach_first() if saved is None else client._search_again(None))
-        client._task = asyncio.create_task(client._run(stream), name=f"meta client of {url}")
-        return client
-
-    def _restore(self, saved: SavedSession) -> None:
-        journal = self._journal
-        self.inherited_session, self.volume_id, self.root = saved.number, saved.volume_id, saved.root
-        self.inherited = self._session.restore(saved)
-        created = [
-            Attr(response.attr).ino
-            for outcomes in journal.requests.earlier.values()
-            for name, response in outcomes.items()
-            if name in _OPENING and response.attr
-        ]
-        for ino in (*journal.inherited_inodes, *created):
-            self.hold(ino)
-        self._clock.call_later(_CREATED_S, lambda: self._release_created(created))
-
-    def _release_created(self, created: list[int]) -> None:
-        if not self.connected or not all(answer.done() for _, answer in self.inherited) or self._journal.requests.earlier:
-            self._clock.call_later(_CREATED_S, lambda: self._release_created(created))
-            return
-        for request, answer in self.inherited:  # the session holds what they have created; the leases release their own
-            if request.WhichOneof("op") in _OPENING and not self._is_followed(request) and answer.exception() is None:
-                created.append(Attr(answer.result().attr).ino)
-        self.inherited = []
-        if self.session_id == self.inherited_session and not self.was_dormant:
-            for ino in created:
-                self.release(ino)
-
-    def _follow(self) -> None:
-        """Connect the leases to the journal."""
-
-    def _is_followed(self, request: pb.Request) -> bool:
-        return False
-
-    def report_loss(self) -> None:
-        """Let the next fsync report that changes of an earlier worker are lost. Without leases, there were none to lose."""
-
-    def return_leases(self) -> None:
-        """The worker is about to leave, and other mounts must not wait for it."""
-
-    def change(self, request: pb.Request) -> _Answer:
+    def intercept(self, request: pb.Request) -> _Answer | None:
+        """None: the change is new. It then gets the number of the kernel's request, for RecordedSession."""
         unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._journal.requests
         # A change of only the ctime is an idle one, which another request has made (files/idle_changes.py).
         is_own = kind in _ONCE and not (kind == "setattr" and request.setattr.valid == FATTR_CTIME)
         request.id = unique if is_own else 0
         first = requests.repeated(unique, kind or "") if is_own and requests.earlier else None
         if first is None:
-            return super().change(request)
+            return None
         if kind in _OPENING and not first.errno:
-            self.hold(Attr(first.attr).ino)
+            self._session.hold(Attr(first.attr).ino)
         answer: _Answer = self._loop.create_future()
-        if not self._repeated:
-            self._loop.call_soon(self._answer_repeated)
-        self._repeated.append((answer, first))
+        if not self._due:
+            self._loop.call_soon(self._answer)
+        self._due.append((answer, first))
         return answer
 
-    def _answer_repeated(self) -> None:
-        repeated, self._repeated = self._repeated, []
-        self.on_repeated()
-        for answer, first in repeated:
+    def _answer(self) -> None:
+        due, self._due = self._due, []
+        self.drop_caches()
+        for answer, first in due:
             if answer.done():
                 continue
             if first.errno:
@@ -223,55 +162,90 @@ class RecordingClient(MetaClient):
             else:
                 answer.set_result(first)
 
-    def _adopt(self, found: Found) -> None:
-        if self.was_dormant and self._may_be_misled:
-            self._journal.lose_locks()
-        super()._adopt(found)
-        self._session.note(self.volume_id, self.root)
 
-    @property
-    def _may_be_misled(self) -> bool:
-        """A new holder may have been given other servers than the mount's. That they do not know the session costs no lock."""
-        return self._task is None and self._needs_session
+class WorkerSession:
+    """Joins a MetaClient to the journal. Call `attach` before using `meta`."""
 
-    def _become_dormant(self, why: str) -> None:
-        self.was_dormant = True
-        if not self._may_be_misled:
-            self._journal.lose_locks()
-        super()._become_dormant(why)
+    def __init__(
+        self,
+        journal: Journal,
+        url: VolumeUrl,
+        name: str,
+        access: Access,
+        options: pb.Attach,
+        router: type[Router] | None,
+        *,
+        is_on_trial: bool,
+    ) -> None:
+        self.session = RecordedSession(journal, is_on_trial=is_on_trial)
+        self.repeated = RepeatedChanges(journal, self.session)
+        self.meta = MetaClient(
+            url, name, self.session, access=access, options=options, router=router, intercept=self.repeated.intercept
+        )
+        #: The unanswered changes of earlier workers.
+        self.inherited: list[tuple[pb.Request, _Answer]] = []
+        #: The session in which earlier workers held their files open; 0 = none.
+        self.inherited_id = 0
+        self._journal = journal
+        self._is_on_trial = is_on_trial
+        self._router = self.meta.router if isinstance(self.meta.router, Router) else None
 
-    def _expire(self, why: str) -> None:
-        if self._may_be_misled:
-            raise ClientError(f"cannot resume the session with {self.url}: {why}. Use the mount's servers and identity")
-        super()._expire(why)
+    async def attach(self) -> None:
+        """If the journal has a session, this waits for the servers however long it takes. Raises ClientError; on trial, also
+        rather than begin another session."""
+        saved = self._journal.changes.session
+        if saved is not None:
+            self._restore(saved)
+        if self._router is not None:
+            self._record_leases(self._router)
+        if saved is None:
+            await self.meta.connector.start()
+        else:
+            await self.meta.connector.resume(saved.volume_id, saved.root, needs_session=self._is_on_trial)
 
-    def _denial(self, failed: NotFound) -> str:
-        is_refused = self._task is None and failed.end in (StreamEnd.DENIED, StreamEnd.INCOMPATIBLE)
-        return self._why(failed) if is_refused else super()._denial(failed)
+    def report_loss(self) -> None:
+        """Let the next fsync report that changes of an earlier worker are lost. Without leases, there were none to lose."""
+        if self._router is not None:
+            self._router.journal.report_loss("the mount's process died, and its session or its journal did not survive")
 
-    def _denied(self, why: str) -> None:
-        """A successor with wrong credentials must not give up the session: the next one may have the right ones."""
-        if self._task is None:
-            raise ClientError(f"cannot resume the session with {self.url}: {why}", exit_code=ExitCode.DENIED)
-        super()._denied(why)
+    def return_leases(self) -> None:
+        """The worker is about to leave, and other mounts must not wait for it."""
+        if self._router is not None:
+            self._router.held.return_all()
 
+    def _restore(self, saved: SavedSession) -> None:
+        journal = self._journal
+        self.inherited_id, self.inherited = saved.number, self.session.restore(saved)
+        created = [
+            Attr(response.attr).ino
+            for outcomes in journal.requests.earlier.values()
+            for name, response in outcomes.items()
+            if name in _OPENING and response.attr
+        ]
+        for ino in (*journal.inherited_inodes, *created):
+            self.meta.hold(ino)
+        asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
 
-class RecordingLeasingClient(RecordingClient, LeasingClient):
-    def _follow(self) -> None:
-        changes, leased = self._journal.changes, self.router.journal
-        self.router.on_change = changes.made_here
+    def _release_created(self, created: list[int]) -> None:
+        if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._journal.requests.earlier:
+            asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
+            return
+        for request, answer in self.inherited:  # the session holds what they have created; the leases release their own
+            is_leased = self._router is not None and request.at_ns
+            if request.WhichOneof("op") in _OPENING and not is_leased and answer.exception() is None:
+                created.append(Attr(answer.result().attr).ino)
+        self.inherited = []
+        if self.session.id == self.inherited_id and not self.session.was_dormant:
+            for ino in created:
+                self.meta.release(ino)
+
+    def _record_leases(self, router: Router) -> None:
+        """Record the changes under leases from now on, and give the router those of earlier workers."""
+        changes, leased = self._journal.changes, router.journal
+        router.on_change = changes.made_here
         leased.on_reported = changes.loss_reported
         leased.on_set_aside = changes.set_aside
         answers = {id(request): answer for request, answer in self.inherited}
         for one in sorted((*changes.sent.values(), *changes.unsent.values()), key=lambda change: change.order):
             if one.request.at_ns:  # the service must have them before it gets the leases back
                 leased.adopt(one.request, pb.Response.FromString(one.response).attr, answers.get(id(one.request)))
-
-    def _is_followed(self, request: pb.Request) -> bool:
-        return bool(request.at_ns)
-
-    def report_loss(self) -> None:
-        self.router.journal.report_loss("the mount's process died, and its session or its journal did not survive")
-
-    def return_leases(self) -> None:
-        self.router.held.return_all()

@@ -12,22 +12,24 @@ from typing import TYPE_CHECKING
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import times_of
-from keelfs.client.session.meta_api import DORMANT, EXPIRED
+from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from keelfs.client.files.open_files import OpenFile
     from keelfs.client.filesystem import FileSystem
-    from keelfs.fuseclient.takeover.client import RecordingClient
+    from keelfs.client.session.meta_client import MetaClient
+    from keelfs.fuseclient.takeover.client import WorkerSession
     from keelfs.fuseclient.takeover.journal import Journal
     from keelfs.fuseclient.takeover.writes import Write, Writes
 
 _log = get_logger(__name__)
 
 
-async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) -> None:
+async def recover(journal: Journal, worker: WorkerSession, files: FileSystem) -> None:
     """The session may end at any `await`. Then the journal drops what is lost, so read it anew after each."""
-    await asyncio.gather(*(answer for _, answer in meta.inherited), return_exceptions=True)
+    meta = worker.meta
+    await asyncio.gather(*(answer for _, answer in worker.inherited), return_exceptions=True)
     if (drained := meta.drained()) is not None:
         await drained
     await asyncio.gather(*(_cancel_wait(journal, meta, seq) for seq in list(journal.waits)))
@@ -37,11 +39,11 @@ async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) ->
         error = answer.exception()
         if error is not None:
             _lose(journal, ino, error)
-    opened = _open(journal, meta, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
+    opened = _open(journal, worker, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
     for file in opened:
         try:
             await _write_again(journal.writes, file)
-            if meta.was_dormant and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
+            if worker.session.was_dormant and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
                 files.io.forsake(file, fences=True)  # another mount has written it since, so the data is set aside
         except FsError as error:
             _lose(journal, file.ino, error)
@@ -53,10 +55,10 @@ async def recover(journal: Journal, meta: RecordingClient, files: FileSystem) ->
     for file in opened:
         files.io.adopted(file)
     if journal.changes.loss_slot is not None:
-        meta.report_loss()
+        worker.report_loss()
 
 
-async def _cancel_wait(journal: Journal, meta: RecordingClient, seq: int) -> None:
+async def _cancel_wait(journal: Journal, meta: MetaClient, seq: int) -> None:
     """The kernel asks for the lock again. If it was granted meanwhile, its owner gets it at once."""
     try:
         await meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
@@ -65,7 +67,7 @@ async def _cancel_wait(journal: Journal, meta: RecordingClient, seq: int) -> Non
     journal.waited(seq)
 
 
-def _open(journal: Journal, meta: RecordingClient, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
+def _open(journal: Journal, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
     handles: dict[int, set[int]] = {ino: set() for ino in attrs}
     for fh, handle in journal.handles.items():
         handles[handle.ino].add(fh)
@@ -74,8 +76,10 @@ def _open(journal: Journal, meta: RecordingClient, files: FileSystem, attrs: dic
     opened = [files.io.adopt(files.known.learn(raw, files.known.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in journal.inherited_locks:
         files.locks.adopt(key, fh)
-    if meta.on_reset is not None and (meta.was_dormant or meta.session_id != meta.inherited_session):
-        meta.on_reset(DORMANT if meta.session_id == meta.inherited_session else EXPIRED)
+    if worker.session.id != worker.inherited_id:  # these files were not open yet when the session ended
+        files.reset(EXPIRED)
+    elif worker.session.was_dormant:
+        files.reset(DORMANT)
     return opened
 
 

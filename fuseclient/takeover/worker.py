@@ -19,9 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.client.lease.router import Router
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.fuseclient.takeover.client import RecordingClient, RecordingLeasingClient
+from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.journal import open_journal
@@ -68,7 +70,7 @@ def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
 class Worker:
     """`continues`: an earlier worker has served the mount. `is_proven`: one with the same settings."""
 
-    _meta: RecordingClient
+    _session: WorkerSession
     _data: StoreDataPath
 
     def __init__(
@@ -127,11 +129,12 @@ class Worker:
             raise
 
     async def connect(
-        self, url: VolumeUrl, name: str, access: Access, consistency: pb.Consistency.ValueType, *, leases: bool
-    ) -> RecordingClient:
-        kind = RecordingLeasingClient if leases else RecordingClient
-        self._meta = await kind.start(url, name, access, consistency, self.journal, needs_session=self._is_on_trial)
-        return self._meta
+        self, url: VolumeUrl, name: str, *, access: Access, options: pb.Attach, router: type[Router] | None
+    ) -> MetaClient:
+        """Like `MetaClient.connect`, but resumes the session of an earlier worker."""
+        self._session = WorkerSession(self.journal, url, name, access, options, router, is_on_trial=self._is_on_trial)
+        await self._session.attach()
+        return self._session.meta
 
     async def recover(self, data: StoreDataPath, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the file system to the journal, and give it the state of earlier workers."""
@@ -139,11 +142,11 @@ class Worker:
         journal.writes.store = data.store
         journal.writes.bytes_max = min(journal.writes.bytes_max, dirty_bytes_max)
         files.locks.log = journal
-        self._meta.on_repeated = files.known.forget_all
+        self._session.repeated.drop_caches = files.known.forget_all
         # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
         files.known.handles.begin_at(time.monotonic_ns() // 1000, above=max(journal.handles, default=0))
         if self.continues:
-            await recover(journal, self._meta, files)
+            await recover(journal, self._session, files)
 
     @contextlib.asynccontextmanager
     async def driver(
@@ -216,7 +219,7 @@ class Worker:
         if driver.has_ended:  # unmounted: there will be no successor
             return
         await asyncio.wait([asyncio.create_task(self._store(driver.stop_reading()))], timeout=DRAIN_S)
-        self._meta.return_leases()
+        self._session.return_leases()
         await asyncio.sleep(0.001)  # the event loop writes the frames
         os._exit(ExitCode.OK)
 
@@ -225,6 +228,6 @@ class Worker:
             await asyncio.wait(first)
         await self._data.store()
         with contextlib.suppress(FsError):
-            drained = self._meta.drained()
+            drained = self._session.meta.drained()
             if drained is not None:
                 await drained

@@ -18,7 +18,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.assembly import CONSISTENCY, follow_settings, keep_session, open_shelter, start_background, start_data_path
 from keelfs.client.files.access_times import NOATIME, RELATIME
 from keelfs.client.filesystem import FileSystem, Options
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
 
@@ -82,19 +82,12 @@ class Client:
         return self.config.squash.anon if self.config.squash.maps(own) else own
 
 
-class _TransientClient(MetaClient):
-    """For a gateway. `keelfs gc` need not spare the objects of its unfinished uploads after a crash."""
-
-    def _attach(self) -> pb.Attach:
-        attach = super()._attach()
-        attach.transient = True
-        return attach
-
-
 async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
     name = f"{socket.gethostname()}: Python (process {os.getpid()})"
-    kind = LeasingClient if config.leases and not config.read_only else _TransientClient if config.transient else MetaClient
-    return await kind.connect(url, name, access=config.access, consistency=CONSISTENCY[config.consistency])
+    leases = config.leases and not config.read_only
+    # Transient, for a gateway: `keelfs gc` need not spare the objects of its unfinished uploads after a crash.
+    options = pb.Attach(consistency=CONSISTENCY[config.consistency], transient=config.transient and not leases)
+    return await MetaClient.connect(url, name, access=config.access, options=options, router=Router if leases else None)
 
 
 async def top_of_grant(config: Config) -> VolumeUrl:

@@ -28,8 +28,9 @@ from keelfs.client.data.owner_watch import watch_owner
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.shelter import Shelter
-from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.lease.packer import Packer
+from keelfs.client.lease.router import Router
+from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access
@@ -112,7 +113,7 @@ async def start_data_path(
     For a takeover: `is_proven` says that an earlier process has served with the same settings, so this one waits neither for
     the store nor for the group. `write_log` returns the log in which an inode's writes outlive the process."""
     keyring = await unlocked_keyring(meta, config.keys)
-    holder = Holder(meta.cluster, meta.settings.uuid)
+    holder = Holder(meta.attachment.cluster, meta.settings.uuid)
     prefix = meta.settings.objects(config.url.volume).prefix
     if is_proven:
         with store_errors("the volume's object store does not work"):
@@ -128,7 +129,7 @@ async def start_data_path(
 def open_shelter(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None) -> Shelter:
     """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see Shelter."""
     shelter = files.io.shelter = Shelter(meta, data, files.io, files.known.dirs, top, listing)
-    if isinstance(meta, LeasingClient):
+    if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(shelter)
     return shelter
 
@@ -136,17 +137,15 @@ def open_shelter(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: 
 def follow_settings(meta: MetaClient, parts: DataParts, files: FileSystem, *, sync: bool) -> None:
     """Apply the volume's settings and the grant's terms, now and when they change. `dirsync` needs nothing here: the leader
     grants no leases."""
-    follow_keys = meta.on_settings
 
-    def follow(settings: VolumeSettings) -> None:
-        follow_keys(settings)
-        parts.store.follow(settings)
-        files.set_sync(sync or settings.durability is Durability.SYNC)
-        files.set_terms(meta.terms)
-        parts.data.compacts = meta.terms.read_write
+    def follow(attachment: Attachment) -> None:
+        parts.store.follow(attachment.settings)
+        files.set_sync(sync or attachment.settings.durability is Durability.SYNC)
+        files.set_terms(attachment.terms)
+        parts.data.compacts = attachment.terms.read_write
 
-    meta.on_settings = follow
-    follow(meta.settings)
+    meta.events.attached.subscribe(follow)
+    follow(meta.attachment)
 
 
 async def start_background(
@@ -173,9 +172,9 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
         store,
         meta.settings.objects(config.url.volume),
         meta.settings.block_bytes,
-        holder=lambda: Holder(meta.cluster, meta.settings.uuid),
+        holder=lambda: Holder(meta.attachment.cluster, meta.settings.uuid),
     )
-    meta.on_deletes_waiting = deletes.wake
+    meta.events.deletes_waiting.subscribe(deletes.wake)
     deletes.start()
     return deletes
 
@@ -261,7 +260,7 @@ async def _data_path(
         group=group,
         now_ns=meta.time.now_ns,
     )
-    if isinstance(meta, LeasingClient):
+    if isinstance(meta.router, Router):
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
     return data
 
@@ -294,7 +293,7 @@ async def _join_group(
 
 def open_cache(directory: Path, limit_bytes: int, meta: MetaClient) -> BlockCache:
     """Raises ClientError."""
-    identity = cache_identity(meta.settings, meta.volume_id)
+    identity = cache_identity(meta.settings, meta.attachment.volume_id)
     try:
         return BlockCache(directory, identity, limit_bytes)
     except OSError as error:

@@ -61,7 +61,7 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     prefix = volume.objects(config.url.volume).prefix
     store = await open_store(meta, prefix, None)
     stack.callback(store.close)
-    meta.on_settings = store.follow
+    meta.events.attached.subscribe(lambda attachment: store.follow(attachment.settings))
     cache = open_cache(config.cache_dir, config.cache_bytes, meta)
     stack.callback(cache.close)
     data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid)

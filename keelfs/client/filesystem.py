@@ -31,7 +31,7 @@ from keelfs.client.files.locks import Locks
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace
 from keelfs.client.files.open_cache import HOLD_AFTER_S
-from keelfs.client.session.meta_api import DENIED, DORMANT, EXPIRED, RECONNECTED
+from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, RECONNECTED
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -122,7 +122,7 @@ class FileSystem:
         locks = self.locks = Locks(known, files)
         idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
         attributes = Attributes(known, files, idle, clock, options.acl)
-        meta.on_reset = self._reset
+        meta.events.reset.subscribe(self.reset)
         self.check_lease = meta.check_lease
 
         self.lookup = names.lookup
@@ -169,8 +169,8 @@ class FileSystem:
 
     def _follow_right_to_cache(self) -> None:
         known = self.known
-        if known.meta.uncached != self._is_uncached:
-            self._is_uncached = known.meta.uncached
+        if known.meta.attachment.uncached != self._is_uncached:
+            self._is_uncached = known.meta.attachment.uncached
             known.always_asks = self._is_strong or self._is_uncached
             if known.kernel is not None:
                 known.kernel.allow_caching(not self._is_uncached)
@@ -253,7 +253,8 @@ class FileSystem:
         except FsError:  # logged when it happened
             self.has_lost = True
 
-    def _reset(self, reason: str) -> None:
+    def reset(self, reason: str) -> None:
+        """Drop what the end of a stream or a session has made invalid. `reason`: see session/events.py."""
         self.io.denied = reason == DENIED
         self.known.forget_all()
         self.known.room.reset(reason)

@@ -35,7 +35,7 @@ _SESSION: Final[Group[Mount, MetaClient]] = Group(
             "keelfs_build_info", "gauge", "Always 1. The label gives the version.", lambda _: {__version__: 1}, ("version",)
         ),
         Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to the leader.", lambda it: it.connected),
-        Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.certificate_expires_s or None),
+        Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.attachment.certificate_expires_s or None),
     ),
 )
 _REPORT: Final[Group[Mount, MountReport]] = Group(

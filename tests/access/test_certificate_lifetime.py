@@ -76,7 +76,7 @@ async def test_the_warning_is_repeated_until_the_renewal(site: Site, ann: Watche
     assert before.certificate_expiring
     renew(site.certs / "ann.crt", days=8)
     await logged(watch)
-    await until(lambda: meta.certificate_expires_s > before.certificate_expires_s)
+    await until(lambda: meta.attachment.certificate_expires_s > before.certificate_expires_s)
     assert "expires on" not in await logged(watch, 3 * REMIND_S)
     assert [(one.session, one.certificate_expiring) for one in (await status(site)).sessions] == [(before.session, False)]
     assert not site.server.policy.refusals
@@ -98,10 +98,10 @@ async def test_a_mount_reconnects_when_a_ca_is_removed_but_not_when_one_is_added
     add_ca(site.certs)
     for _ in range(2):
         await logged(watch)
-    assert (meta.connected, meta.reconnects) == (True, 0)
+    assert (meta.connected, meta.connector.reconnects) == (True, 0)
     (site.certs / "ca.crt").write_bytes(before)
     await logged(watch)
-    await until(lambda: meta.reconnects)
+    await until(lambda: meta.connector.reconnects)
 
 
 async def test_connections_end_when_their_certificate_expires(site: Site) -> None:
@@ -118,9 +118,9 @@ async def test_connections_end_when_their_certificate_expires(site: Site) -> Non
 
 async def test_requests_fail_from_the_expiry_to_the_renewal(site: Site, ann: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     meta, _ = ann
-    monkeypatch.setattr("keelfs.client.session.meta_client.DENIALS", 1)
+    monkeypatch.setattr("keelfs.client.session.connector.DENIALS", 1)
     renew(site.certs / "ann.crt", days=1, clock=lambda: time.time() - 2 * 86400)
-    meta.reconnect("the certificate has expired")
+    meta.connector.reconnect("the certificate has expired")
     request = meta_pb2.Request(getattr=meta_pb2.GetAttr(ino=meta.root))
     with pytest.raises(FsError, match=r"EACCES.*expired on"):
         await meta.read(request)
@@ -147,12 +147,12 @@ async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_pat
     reissue(site.certs)
     file.write_text(token(site))
     await logged(watch)
-    await until(lambda: meta.reconnects)
+    await until(lambda: meta.connector.reconnects)
     assert [one.certificate.ca for one in site.server.leader_state.sessions].count(new) == 1
     drop_ca(site.certs)
     for thief in thieves:
         assert "no longer trusted" in (await thief.ending())[2]
-    assert (meta.connected, meta.reconnects) == (True, 1)
+    assert (meta.connected, meta.connector.reconnects) == (True, 1)
     await meta.close()
 
 

@@ -24,7 +24,7 @@ def handlers() -> object:
 
 
 async def log_a_warning(client: Any) -> None:
-    client.meta.reconnect("a test")
+    client.meta.connector.reconnect("a test")
 
 
 def keep_busy(volume: keelfs.Volume) -> None:

@@ -22,8 +22,9 @@ from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.lease.packer import Packer
+from keelfs.client.lease.router import Router
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import invariants, reads
@@ -48,7 +49,7 @@ class Store(MemoryStore):
 
 
 class Mount:
-    def __init__(self, meta: LeasingClient, store: Store, codec: Codec | None = None) -> None:
+    def __init__(self, meta: MetaClient, store: Store, codec: Codec | None = None) -> None:
         settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes)
         if codec is not None:
             settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
@@ -126,23 +127,23 @@ class Scene:
         """Mount `one` hears nothing and cannot connect, but keeps its leases until its stream ends. `is_heard`: its own frames
         still arrive."""
         meta, back = self.one.meta, asyncio.Event()
-        search, reconnects = meta._dialer.search, meta.reconnects
+        search, reconnects = meta.dialer.search, meta.connector.reconnects
 
         async def search_later(*args: Any, **options: Any) -> Any:
             await back.wait()
             return await search(*args, **options)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(meta._dialer, "search", search_later)
-            patch.setattr(meta, "frame", lambda frame: None)
+            patch.setattr(meta.dialer, "search", search_later)
+            patch.setattr(meta.receiver, "frame", lambda frame: None)
             if not is_heard:
-                patch.setattr(meta._session, "next_frame", lambda due: None)
+                patch.setattr(meta.session, "next_frame", lambda due: None)
             try:
                 yield
             finally:
-                meta.reconnect("the test is over")
+                meta.connector.reconnect("the test is over")
                 back.set()
-        await until(lambda: meta.reconnects > reconnects)
+        await until(lambda: meta.connector.reconnects > reconnects)
 
     async def expire(self) -> None:
         """Let the session of mount `one` expire."""
@@ -164,7 +165,7 @@ async def scene(home: Path, *, sets_aside: bool = False, **settings: Any) -> Asy
     async with serving(home, volume=False) as harness:
         await harness.make_volume(**settings)
         url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
-        mounts = [Mount(await LeasingClient.connect(url, name), store) for name in ("one", "two")]
+        mounts = [Mount(await MetaClient.connect(url, name, router=Router), store) for name in ("one", "two")]
         try:
             yield Scene(harness, store, *mounts)
         finally:

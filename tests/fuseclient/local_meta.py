@@ -11,15 +11,17 @@ import errno
 import json
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease.router import Router
+from keelfs.client.session.attachment import Attachment
+from keelfs.client.session.events import EXPIRED, SessionEvents
 from keelfs.client.session.id_ranges import INODES, SLICES, IdRanges
-from keelfs.client.session.meta_api import EXPIRED
 from keelfs.client.session.server_time import ServerTime
 from keelfs.client.session.session import Limits, Session
 from keelfs.core import entry as ops
@@ -100,34 +102,35 @@ class LocalMeta:
         self.writes: _Writes = self.leader.writes
         self.volume = self.writes.apply(ops.Item(0, 0, 0, ops.CreateVolume("vol", settings_json, 0, 0, 0o755)))[0].first
         self.root = ROOT
-        self.connected, self.uncached = True, False
-        self.on_notification: Callable[[pb.Notification], None] | None = None
-        self.on_reset: Callable[[str], None] | None = None
+        self.connected = True
+        self.events = SessionEvents()
+        self.sender = self
         self.sent: list[pb.Request] = []
         self.failures: dict[str, int] = {}  # operation -> errno with which it is refused
         self.holding = False
         self.held: list[pb.Response] = []
         self.slice_ids = IdRanges(self, SLICES)
         self.inode_ids = IdRanges(self, INODES)
-        self._session = Session(Limits())
+        self.session = Session(Limits())
         self._leases = leases
         self.settings = SimpleNamespace(
             inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None, block_bytes=4 << 20
         )
+        self.attachment = Attachment(root=ROOT, settings=self.settings)
         self.time = ServerTime()
         self.router = Router(self)
         self._attach()
         self.other = self.apply(ops.OpenSession(self.volume, ROOT, b"other", "another mount")).first
 
     def _attach(self) -> None:
-        attach = self._session.attach("vol", b"", "test")
+        attach = self.session.attach("vol", b"", "test")
         attach.leases = self._leases
         beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), Caller("", insecure=True))
         self._live, self._stream = _outcome(beginning)
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
-        self._session.id, self._session.secret = attached.session, attached.secret
-        self.limited = attached.limited
-        self.cached_opens = self._stream.cached_opens = False  # tests deliver or lose notifications as they like
+        self.session.id, self.session.secret = attached.session, attached.secret
+        self.attachment = replace(self.attachment, limited=attached.limited)
+        self._stream.cached_opens = False  # tests deliver or lose notifications as they like
 
     # MetaApi
 
@@ -146,8 +149,8 @@ class LocalMeta:
     def drained(self) -> asyncio.Future[None] | None:
         return self.router.journal.reached(self.router.journal.last)
 
-    def behind_bytes(self, ino: int) -> int:
-        return self.router.behind_bytes(ino)
+    def write_back_bytes(self, ino: int) -> int:
+        return self.router.write_back_bytes(ino)
 
     def visible(self, ino: int) -> None:
         """The other mount has no caches."""
@@ -156,32 +159,29 @@ class LocalMeta:
         pass
 
     def hold(self, ino: int) -> None:
-        self._session.hold(ino)
+        self.session.hold(ino)
 
     def release(self, ino: int) -> None:
-        self._session.release(ino)
+        self.session.release(ino)
 
-    # held_directories.Link
+    # lease.link.Link, and its sender
 
-    def change_behind(self, request: pb.Request) -> asyncio.Future[pb.Response]:
+    def write_back(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         return self.send(request, change=True)
 
-    def push(self) -> None:
+    def flush(self) -> None:
         """Nothing waits."""
 
     def forget_all(self) -> None:
-        self.on_reset("lost")
-
-    def is_open(self, ino: int) -> bool:
-        return self._session.is_open(ino)
+        self.events.reset.emit("lost")
 
     def tell(self, frame: pb.ClientFrame) -> None:
         self.leader.streams.take(self._live, self._stream, frame.SerializeToString())
-        asyncio.get_running_loop().call_soon(lambda: self._session.take(self.hear()))
+        asyncio.get_running_loop().call_soon(lambda: self.session.take(self.hear()))
 
     def send(self, request: pb.Request, *, change: bool, answer: Any = None) -> asyncio.Future[pb.Response]:
-        future = self._session.submit(request, change=change, answer=answer)
-        frame = self._session.next_frame()
+        future = self.session.submit(request, change=change, answer=answer)
+        frame = self.session.next_frame()
         op = request.WhichOneof("op")
         if op in self.failures:
             responses = [pb.Response(id=request.id, errno=self.failures[op])]
@@ -189,13 +189,13 @@ class LocalMeta:
             self.leader.streams.take(self._live, self._stream, frame)
             responses = self.hear()
         if op == "lease_ids":
-            self._session.take(responses)
+            self.session.take(responses)
             return future
         self.sent.append(request)
         if self.holding:
             self.held += responses
         else:
-            asyncio.get_running_loop().call_soon(self._session.take, responses)
+            asyncio.get_running_loop().call_soon(self.session.take, responses)
         return future
 
     def hear(self, *, told: bool = True) -> list[pb.Response]:
@@ -203,8 +203,7 @@ class LocalMeta:
         self._reap()
         frames = [pb.ServerFrame.FromString(raw) for raw in self._stream.gather()]
         for notification in [one for frame in frames for one in frame.notifications if told]:
-            if self.on_notification is not None:
-                self.on_notification(notification)
+            self.events.notification.emit(notification)
             if notification.HasField("recall"):
                 self.router.held.notified(notification)
         return [one for frame in frames for one in frame.responses]
@@ -236,7 +235,7 @@ class LocalMeta:
     @property
     def holds(self) -> Counter[int]:
         """Open handles per inode."""
-        return Counter(self._session.held())
+        return Counter(self.session.held())
 
     # what tests do
 
@@ -245,7 +244,7 @@ class LocalMeta:
         arrived = self.held if at is None else [self.held.pop(at)]
         if at is None:
             self.held = []
-        self._session.take(arrived)
+        self.session.take(arrived)
 
     def reset(self, reason: str) -> None:
         """The stream is lost and replaced; EXPIRED: the session as well."""
@@ -254,13 +253,13 @@ class LocalMeta:
         self._stream.lease_ends_s = 0  # this client notices the end at once
         self.leader.streams.leave(self._live, self._stream)
         if reason == EXPIRED:
-            self.apply(ops.CloseSession(self._session.id, True))
-            self._session.end(FsError(errno.EIO, "the session is over"))
+            self.apply(ops.CloseSession(self.session.id, True))
+            self.session.end(FsError(errno.EIO, "the session is over"))
             self.slice_ids.clear()
             self.inode_ids.clear()
             self.router.journal.abandon(FsError(errno.EIO, "the session is over"))
         self._attach()
-        self.on_reset(reason)
+        self.events.reset.emit(reason)
 
     def apply(self, op: ops.Op, session: int = 0, *, told: bool = True) -> ops.Result:
         """An operation of the service itself, or of another session. Before that, this one returns its leases."""

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from keelfs.client.session import meta_client, meta_stream
+from keelfs.client.session import meta_stream, receiver, sender
 from keelfs.client.session.cache_lease import CacheLease
-from keelfs.client.session.meta_client import LOST, MetaClient
+from keelfs.client.session.events import LOST
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.metaserver.session import lease_period
 from keelfs.protos import meta_pb2 as pb
@@ -34,7 +35,7 @@ class Time:
 @pytest.fixture
 def time(monkeypatch: pytest.MonkeyPatch) -> Time:
     time = Time()
-    for module in (meta_client, meta_stream):
+    for module in (meta_stream, receiver, sender):
         monkeypatch.setattr(module, "lease_time", time)
     return time
 
@@ -45,7 +46,7 @@ async def attached(directory: Path) -> AsyncIterator[tuple[MetaClient, list[str]
     async with serving(directory) as harness:
         client = await MetaClient.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test")
         resets: list[str] = []
-        client.on_reset = resets.append
+        client.events.reset.subscribe(resets.append)
         try:
             await look(client)
             yield client, resets
@@ -100,14 +101,14 @@ async def test_a_client_that_was_stopped_resets_its_caches_before_anything_else(
         client.check_lease()
         assert (resets, client.connected) == ([LOST], False)
         await look(client)
-        assert client.reconnects == 1
+        assert client.connector.reconnects == 1
 
 
 async def test_an_idle_client_keeps_its_lease(tmp_path: Path, time: Time) -> None:
     async with attached(tmp_path) as (client, resets):
         for _ in range(2):
             time.now_s += TRUSTED_S * 0.75
-            await until(lambda: client._lease.lapses_s == time.now_s + TRUSTED_S)
+            await until(lambda: client.receiver.lease.lapses_s == time.now_s + TRUSTED_S)
         client.check_lease()
         assert not resets
 

@@ -16,7 +16,7 @@ from test_filesystem_names import answer
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
 from keelfs.client.operations import LockRange
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
@@ -34,13 +34,13 @@ LOCK: Final = LockRange(7, 1, 1, 0, 2**63 - 1, 0)
 
 
 @contextlib.asynccontextmanager
-async def mounted(home: Path, kind: type[MetaClient], *, sync: bool = False) -> AsyncIterator[tuple[FileSystem, ReadTxn]]:
+async def mounted(home: Path, router: type[Router] | None, *, sync: bool = False) -> AsyncIterator[tuple[FileSystem, ReadTxn]]:
     """A file system without a kernel, and the state of its server."""
     (home / "objects").mkdir()
     async with serving(home / "data") as harness:
         assert harness.server.leader_state is not None
         await harness.server.leader_state.limit_survey.look()  # leases are granted from now on
-        meta = await kind.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test")
+        meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{harness.listen}/vol"), "test", router=router)
         store = open_store(f"file://{home}/objects")
         data = StoreDataPath(store, MetaSliceService(meta), DataSettings(volume="vol"))
         fs = FileSystem(meta, data)
@@ -102,7 +102,7 @@ CALLS: Final[dict[str, tuple[Call, int]]] = {
 @pytest.mark.parametrize("name", CALLS)
 async def test_in_a_leased_directory_the_servers_have_everything_after(name: str, home: Path) -> None:
     call, size = CALLS[name]
-    async with mounted(home, LeasingClient) as (fs, state):
+    async with mounted(home, Router) as (fs, state):
         directory, ino, fh = await make(fs)
         assert size_at_server(state, directory) is None, "the change was not sent behind: the test shows nothing"
         await call(fs, directory, ino, fh)
@@ -110,7 +110,7 @@ async def test_in_a_leased_directory_the_servers_have_everything_after(name: str
 
 
 async def test_a_write_with_o_sync_is_there(home: Path) -> None:
-    async with mounted(home, LeasingClient) as (fs, state):
+    async with mounted(home, Router) as (fs, state):
         directory, ino, fh = await make(fs, os.O_SYNC)
         assert size_at_server(state, directory) is None
         await write(fs, ino, fh, 0, b"hello")
@@ -120,7 +120,7 @@ async def test_a_write_with_o_sync_is_there(home: Path) -> None:
 @pytest.mark.parametrize("sync", [False, True])
 async def test_without_leases_each_change_is_there(home: Path, sync: bool) -> None:
     """`-o dirsync` and `-o sync`."""
-    async with mounted(home, MetaClient, sync=sync) as (fs, state):
+    async with mounted(home, None, sync=sync) as (fs, state):
         directory, ino, fh = await make(fs)
         assert size_at_server(state, directory) == 0
         await write(fs, ino, fh, 0, b"hello")

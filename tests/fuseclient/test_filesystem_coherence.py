@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from dataclasses import replace
 
 import pytest
 from local_meta import ROOT, LocalMeta
@@ -244,7 +245,7 @@ async def test_an_own_change_shows_although_many_invalidations_overtook_its_answ
 async def test_a_mount_without_the_right_to_cache_always_asks(fs: FileSystem, meta: LocalMeta) -> None:
     kernel = Kernel()
     fs.attach_kernel(kernel)
-    meta.uncached = True
+    meta.attachment = replace(meta.attachment, uncached=True)
     meta.reset("reconnected")
     ino = await make(fs, ROOT, b"a")
     assert await lookup(fs, ROOT, b"b") is None
@@ -253,7 +254,7 @@ async def test_a_mount_without_the_right_to_cache_always_asks(fs: FileSystem, me
     assert (await answer(fs.getattr(ino, None))).fields.mode & 0o777 == 0o600
     assert await lookup(fs, ROOT, b"b") is not None
     assert not kernel.may_cache
-    meta.uncached = False
+    meta.attachment = replace(meta.attachment, uncached=False)
     meta.reset("reconnected")
     await lookup(fs, ROOT, b"b")
     assert at_once(fs.lookup(ROOT, b"b", USER)) is not None

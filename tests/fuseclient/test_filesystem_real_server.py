@@ -103,7 +103,7 @@ async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSyst
     await write(one, attr.ino, opened.fh, 5, b" again")
     await close(one, attr.ino, opened.fh)
     client = one.known.meta
-    await until(lambda: not client.held())
+    await until(lambda: not client.session.held())
 
 
 async def _replace(fs: FileSystem, content: bytes) -> int:

@@ -284,7 +284,7 @@ def test_a_mount_that_missed_a_move_still_reads_its_objects_in_the_old_store(tmp
 
 
 async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene) -> None:
-    session = both.one.meta._session
+    session = both.one.meta.session
     async with both.away():
         await both.one.write("d/new", MINE)
         async with meanwhile(both):

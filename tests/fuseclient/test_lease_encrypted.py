@@ -15,7 +15,8 @@ from lease_scene import Mount, Store
 
 from keelfs.client.data.keyring import unlocked_keyring
 from keelfs.client.lease import packer
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import invariants
@@ -45,7 +46,9 @@ class Site:
     stack: contextlib.AsyncExitStack
 
     async def mount(self, at: Harness | None = None, **options: Any) -> Mount:
-        meta = await LeasingClient.connect(VolumeUrl.parse(f"keel://{(at or self.source).listen}/vol"), "test", **options)
+        meta = await MetaClient.connect(
+            VolumeUrl.parse(f"keel://{(at or self.source).listen}/vol"), "test", router=Router, **options
+        )
         self.stack.push_async_callback(meta.close)
         mount = Mount(meta, self.store, (await unlocked_keyring(meta, KEYS)).codec)
         self.stack.push_async_callback(mount.fs.close)
@@ -152,7 +155,7 @@ def flowing(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
 
 async def test_mounts_at_a_mirror_that_lags_behind_a_new_key(site: Site, flowing: asyncio.Event) -> None:
     one, copy = await site.holder(), await site.mirror()
-    writer, reader = await site.mount(copy), await site.mount(copy, consistency=pb.LOCAL)
+    writer, reader = await site.mount(copy), await site.mount(copy, options=pb.Attach(consistency=pb.LOCAL))
     await writer.write("before", DATA)
     flowing.clear()
     first = await site.add_key(one, writer)
@@ -179,7 +182,7 @@ async def test_a_mirror_is_promoted_before_it_has_a_key_that_its_mount_knows(sit
     await site.source.server.stop()
     await promote(copy, force=True)
     site.source = copy
-    await until(lambda: writer.meta.cluster == copy.server.cluster_id)
+    await until(lambda: writer.meta.attachment.cluster == copy.server.cluster_id)
     writer.meta.slice_ids.clear()  # as if it had used them up: the next ones had the lost key at the source
     await writer.write("after", DATA)
     await site.add_key(writer)

@@ -51,7 +51,6 @@ class Side:
 
     def __init__(self, *, leases: bool) -> None:
         self.meta = LocalMeta(leases=leases)
-        self.meta.on_notification = lambda notification: None
         self.inodes = [ROOT]
         self.directories: list[int] = []  # without the root
 

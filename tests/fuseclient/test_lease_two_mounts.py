@@ -21,7 +21,7 @@ from test_filesystem_names import answer
 from keelfs.base.errors import FsError
 from keelfs.client.lease import demand, local_state
 from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
-from keelfs.client.session.meta_api import RECONNECTED
+from keelfs.client.session.events import RECONNECTED
 from keelfs.core import footprint, reads
 from keelfs.core.tree import inode_creation
 from keelfs.metaserver.lease import headroom as room
@@ -142,7 +142,7 @@ async def test_the_lease_comes_back_after_a_lost_connection(both: Scene) -> None
     await both.one.take("d")
     await both.one.write("d/f", bytes(9000))
     both.harness.server.leader_state.streams.end_streams(MOVED)
-    await until(lambda: both.one.meta.reconnects)
+    await until(lambda: both.one.meta.connector.reconnects)
     await both.one.take("d")
     assert await both.two.read("d/f") == bytes(9000)
 
@@ -166,7 +166,7 @@ async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(bo
     locking = asyncio.ensure_future(both.two.fs.setlk(ino, 0, lock, wait=True))
     await until(lambda: ino not in both.one.meta.router.state.inodes, "the recall")
     if meanwhile == "reconnect":
-        both.two.meta.on_reset(RECONNECTED)
+        both.two.fs.reset(RECONNECTED)
     else:
         locking.cancel()
     await both.two.write("later")

@@ -14,10 +14,12 @@ from fake_meta_service import ROOT, FakeMeta, Stream, attr, getattr_of, mkdir, s
 
 from keelfs.base.errors import ClientError, FsError, Refusal
 from keelfs.client.session.id_ranges import IdRanges
-from keelfs.client.session.meta_client import HOLD_BACK_S, MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.redial import GROWTH, Backoff
+from keelfs.client.session.sender import HOLD_BACK_S
 from keelfs.client.session.session import Limits
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.objects.slices import ChunkMap, Extent, NewSlice
 from keelfs.protocol.client_stream import ClientStream
@@ -66,7 +68,13 @@ def url_of(service: FakeMeta) -> VolumeUrl:
 async def test_connect_attaches_and_learns_the_volume(service: FakeMeta, client: MetaClient) -> None:
     attach = service.live.attach
     assert (attach.volume, attach.subdir, attach.client, attach.protocol) == ("data", b"sub dir", "test", 1)
-    assert (client.session_id, client.root, client.volume_id, client.ttl_s, client.connected) == (1, ROOT, 9, 30.0, True)
+    assert (client.session_id, client.root, client.attachment.volume_id, client.attachment.ttl_s, client.connected) == (
+        1,
+        ROOT,
+        9,
+        30.0,
+        True,
+    )
     assert (client.settings.store_url, client.settings.block_bytes, client.settings.inline_bytes) == (
         "file:///objects",
         1 << 20,
@@ -232,7 +240,7 @@ async def test_releases_get_through_under_openings_without_end(
 
 async def test_notifications_are_delivered_before_the_answers_of_their_frame(service: FakeMeta, client: MetaClient) -> None:
     seen: list[str] = []
-    client.on_notification = lambda n: seen.append(f"{n.WhichOneof('what')} {future.done()}")
+    client.events.notification.subscribe(lambda n: seen.append(f"{n.WhichOneof('what')} {future.done()}"))
     woken: list[bool] = []
     client.on_deletes_waiting = lambda: woken.append(True)
     service.answer = silent
@@ -258,7 +266,7 @@ async def test_after_a_loss_unanswered_changes_are_sent_again_in_order_with_thei
     service: FakeMeta, client: MetaClient
 ) -> None:
     resets: list[str] = []
-    client.on_reset = resets.append
+    client.events.reset.subscribe(resets.append)
     await asyncio.gather(*(client.change(mkdir(b"before%d" % n)) for n in range(3)))
     client.hold(77)
 
@@ -282,12 +290,12 @@ async def test_after_a_loss_unanswered_changes_are_sent_again_in_order_with_thei
     assert sorted(seq for _, seq, _ in service.applied) == [1, 2, 3, 4, 5, 6, 7]
     assert second.frames[0].acked_seq == 3
     assert resets == ["lost", "reconnected"]
-    assert (client.session_id, client.reconnects) == (1, 1)
+    assert (client.session_id, client.connector.reconnects) == (1, 1)
 
 
 async def test_reset_comes_before_the_first_answer_of_the_new_stream(service: FakeMeta, client: MetaClient) -> None:
     seen: list[str] = []
-    client.on_reset = seen.append
+    client.events.reset.subscribe(seen.append)
     service.answer = silent
     future = client.read(getattr_of())
     future.add_done_callback(lambda _: seen.append("answer"))
@@ -336,7 +344,7 @@ async def test_many_losses_under_load_apply_every_change_once(service: FakeMeta)
     names = [name for _, _, name in service.applied]
     assert len(names) == len(set(names)) == 640
     assert len(service.streams) > 3
-    assert client._session.unanswered == 0
+    assert client.session.unanswered == 0
     await client.close()
 
 
@@ -347,15 +355,15 @@ async def test_a_peer_that_falls_silent_is_found_out(service: FakeMeta, clock: M
     for pings in (1, 2, 3):  # an idle line is kept up by pings
         clock.advance(5.5)
         await until(lambda pings=pings: service.live.pings == pings, f"ping {pings}")
-        await until(lambda pings=pings: client._stream.received == 1 + pings, f"the answer to ping {pings}")
-    assert client.reconnects == 0
+        await until(lambda pings=pings: client.receiver._stream.received == 1 + pings, f"the answer to ping {pings}")
+    assert client.connector.reconnects == 0
     service.frozen = True
     clock.advance(9.5)
     assert client.connected
     clock.advance(1.0)
     await until(lambda: not client.connected)
     service.wake()
-    await until(lambda: client.reconnects == 1)
+    await until(lambda: client.connector.reconnects == 1)
     assert client.session_id == 1
     await client.close()
 
@@ -378,7 +386,7 @@ async def test_a_session_that_cannot_be_woken_fails_what_waits_and_begins_a_new_
     service: FakeMeta, client: MetaClient, how: str
 ) -> None:
     resets: list[str] = []
-    client.on_reset = resets.append
+    client.events.reset.subscribe(resets.append)
     client.hold(7)
     service.answer = silent
     future = client.change(mkdir(b"lost"))
@@ -396,7 +404,7 @@ async def test_a_session_that_cannot_be_woken_fails_what_waits_and_begins_a_new_
         await future
     await client.change(mkdir(b"after"))
     assert client.session_id == 2
-    assert client.held() == {}
+    assert client.session.held() == {}
     assert service.applied == [(2, 1, b"after")]
     assert (service.live.attach.secret, list(service.live.attach.open_inodes)) == (b"", [])
     assert [r for r in resets if r != "lost"] == ["dormant", "expired", "reconnected"]

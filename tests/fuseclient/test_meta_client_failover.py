@@ -17,8 +17,9 @@ import pytest
 from fake_meta_service import FakeMeta, State, Stream, attr, mkdir, silent
 
 from keelfs.base.errors import ClientError, FsError
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.redial import LOST_TICKS, PING_TICKS, STALL_TICKS, Doubt, Endpoints, Pulse, Round
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
@@ -164,7 +165,7 @@ async def test_plain_text_to_another_machine_is_refused() -> None:
 async def test_a_session_moves_to_the_new_leader_with_everything_unanswered(nodes: list[FakeMeta], hint: bool) -> None:
     async with connected(*nodes) as client:
         resets: list[str] = []
-        client.on_reset = resets.append
+        client.events.reset.subscribe(resets.append)
         await client.change(mkdir(b"before"))
         client.hold(77)
 
@@ -228,7 +229,7 @@ async def test_many_changes_of_leader_under_load_apply_every_change_once(nodes: 
         names = [name for _, _, name in nodes[0].applied]
         assert len(names) == len(set(names)) == 480
         assert moves == 12
-        assert client.reconnects >= 11  # the last one may come after the last change
+        assert client.connector.reconnects >= 11  # the last one may come after the last change
         assert client.session_id == 1
 
 
@@ -271,7 +272,7 @@ async def test_a_node_with_another_protocol_does_not_end_a_session(nodes: list[F
         await asyncio.sleep(0)
         nodes[1].lead()
         await future
-        assert client.held() == {5: 1}
+        assert client.session.held() == {5: 1}
         assert client.session_id == 1
         stranger.close()
 
@@ -283,7 +284,7 @@ async def test_a_frozen_leader_is_left_for_one_that_leads(nodes: list[FakeMeta])
     loop = asyncio.get_running_loop()
     async with connected(*nodes) as client:
         resets: list[str] = []
-        client.on_reset = resets.append
+        client.events.reset.subscribe(resets.append)
         await client.change(mkdir(b"a"))
         nodes[0].frozen = True
         nodes[1].lead()
@@ -308,7 +309,7 @@ async def test_a_slow_leader_that_still_leads_is_not_left(nodes: list[FakeMeta])
         stream = nodes[0].live
         stream.send(nodes[0].apply(stream, stream.requests[-1]))
         await future
-        assert client.reconnects == 0
+        assert client.connector.reconnects == 0
         assert len(nodes[0].attaches) == 1
 
 
@@ -343,7 +344,7 @@ async def test_a_cached_open_that_is_not_reported_yet_is_held_at_the_new_leader(
     """The file system adds such holds when it hears of the reset."""
     async with connected(*nodes) as client:
         await client.change(mkdir(b"a"))
-        client.on_reset = lambda reason: client.hold(9)
+        client.events.reset.subscribe(lambda reason: client.hold(9))
         nodes[0].answer = silent
         nodes[1].lead()
         await client.change(mkdir(b"b"))

@@ -109,13 +109,13 @@ async def test_every_create_survives_kills_of_the_server_and_exists_once(server:
         await until(lambda: len(acknowledged) >= reached or any(w.done() for w in workers))  # noqa: B023
         await server.kill()
         await server.start()
-        await until(lambda: client.reconnects == killed + 1 or any(w.done() for w in workers))  # noqa: B023
+        await until(lambda: client.connector.reconnects == killed + 1 or any(w.done() for w in workers))  # noqa: B023
     stop = True
     await asyncio.wait_for(asyncio.gather(*workers), 30)
 
     assert client.session_id == session
     assert sorted(await names_in(client, client.root)) == sorted(acknowledged)
-    assert len(client.held()) == len(acknowledged)
+    assert len(client.session.held()) == len(acknowledged)
     with pytest.raises(FsError, match="EEXIST"):
         await client.change(exclusive(client, acknowledged[0]))
     await client.close()

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from keelfs.base.errors import FsError
 from keelfs.client.session.acknowledger import Acknowledger
+from keelfs.client.session.events import SessionEvents
 from keelfs.client.session.session import Limits, Session
 from keelfs.client.session.slice_service import COMMIT_BYTES_MAX, COMMIT_SLICES_MAX, _parts
 from keelfs.objects.slices import NewSlice
@@ -355,7 +356,9 @@ async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> Non
     def in_effect(notifications: Sequence[pb.Notification]) -> asyncio.Future[None] | None:
         return waits.get(notifications[0].inval_inode.ino)
 
-    acknowledger = Acknowledger(lambda raw: heard.append(pb.ClientFrame.FromString(raw).heard), in_effect)
+    events = SessionEvents()
+    events.in_effect.subscribe(in_effect)
+    acknowledger = Acknowledger(lambda raw: heard.append(pb.ClientFrame.FromString(raw).heard), events)
     waits[2], waits[3] = asyncio.Future(), asyncio.Future()
     for notice in (1, 2, 3, 4):
         acknowledger.take(pb.ServerFrame(notice=notice, notifications=[pb.Notification(inval_inode=pb.InvalInode(ino=notice))]))

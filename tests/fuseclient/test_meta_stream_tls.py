@@ -17,7 +17,8 @@ from fake_meta_service import FakeMeta
 from structlog.testing import capture_logs
 
 from keelfs.base.errors import ClientError
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import TLS_ADVICE, Access, TlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protocol.client_stream import names_a_node
@@ -257,7 +258,7 @@ async def test_the_attach_of_a_cut_connection_may_replace_the_stream_of_the_next
         assert len(service.connections) == 2
         service.live.end(pb.End.ABORTED, "replaced")
         await client.read(pb.Request(getattr=pb.GetAttr(ino=client.root)))
-        assert client.reconnects == 1
+        assert client.connector.reconnects == 1
         await client.close()
     finally:
         await service.stop()

@@ -20,8 +20,9 @@ from keelfs.admin.mounting.time_profile import Usage, usage_of
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
 from keelfs.client.operations import DirItem
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.session import Limits, Session
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.statistics import endpoint, operation_log
@@ -281,7 +282,7 @@ async def test_reports_go_out_at_once_regularly_and_on_each_new_stream() -> None
     service = FakeMeta()
     await service.start()
     try:
-        meta = await LeasingClient.connect(VolumeUrl.parse(f"keel://{service.address}/vol"), "test")
+        meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{service.address}/vol"), "test", router=Router)
         data = StoreDataPath(MemoryStore(), MetaSliceService(meta), DataSettings("vol"))
         statistics = Statistics(Path("/mnt/\udcff"), "1.2", meta, StoreMeter(), data, DirCache())
         statistics.requests = meter

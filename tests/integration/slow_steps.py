@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from keelfs.cli.main import main
 from keelfs.client.lease.held_directories import HeldDirectories
-from keelfs.client.lease.leasing_client import LeasingClient
 from keelfs.client.session import acknowledger
+from keelfs.client.session.sender import RequestSender
 from keelfs.fuseclient.kernel import notify
 from tests.waiting import let_pass
 
@@ -46,7 +46,7 @@ if __name__ == "__main__":
     delay_thread(notify.Names)
     delay(acknowledger.Acknowledger, "_report")
     delay(HeldDirectories, "recall")
-    delay(LeasingClient, "push")
+    delay(RequestSender, "flush")
     words = sys.argv[1:]
     sys.argv = ["keelfs", *words[words.index("keelfs") + 1 :]]
     main()

@@ -96,7 +96,7 @@ async def clone_through_a_crash(running: Cluster) -> tuple[int, int, int]:
     listed = await client.read(pb.Request(readdir=pb.ReadDir(ino=client.root, cred=CRED)))
     assert [entry.name for entry in listed.entries] == [b"many", b"copy"]
     await client.close()
-    return made.count, held.statfs.inodes_used, client.reconnects
+    return made.count, held.statfs.inodes_used, client.connector.reconnects
 
 
 def test_a_clone_goes_on_when_the_server_was_killed_and_leaves_nothing_double(home: Path) -> None:

@@ -18,7 +18,8 @@ from typing import Final
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import inode_at

@@ -26,8 +26,9 @@ from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
 from keelfs.client.data.volume_store import VolumeStore
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.tree import trash
@@ -321,7 +322,7 @@ async def _prepare(
         store = await asyncio.to_thread(VolumeStore, found)
         stack.callback(store.close)
         if not found.mirror_store:
-            await asyncio.to_thread(ownership.require, store, objects.prefix, Holder(meta.cluster, found.uuid))
+            await asyncio.to_thread(ownership.require, store, objects.prefix, Holder(meta.attachment.cluster, found.uuid))
     settings = DataSettings(
         objects.prefix, found.block_bytes, found.inline_bytes, origins=objects.origins, uuid=objects.uuid, codec=keyring.codec
     )

@@ -15,7 +15,8 @@ from keelfs.admin.volume.trash_view import Removed
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.entry import RENAME_NOREPLACE

@@ -43,7 +43,7 @@ _log = get_logger(__name__)
 
 
 class DeleteWorker:
-    """Call `start`, then `wake` whenever slices may be waiting (MetaClient.on_deletes_waiting), and finally `close`."""
+    """Call `start`, then `wake` whenever slices may be waiting (the event `deletes_waiting`), and finally `close`."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class DeleteWorker:
 
     def _is_ours(self, doomed: pb.Doomed) -> bool:
         """Whether the slice is valid and belongs to this volume. Nothing else may be deleted."""
-        if doomed.volume_id == self._client.volume_id and doomed.slice and doomed.size <= CHUNK_BYTES:
+        if doomed.volume_id == self._client.attachment.volume_id and doomed.slice and doomed.size <= CHUNK_BYTES:
             return True
         _log.error("not deleting an invalid slice", slice=doomed.slice, size=doomed.size, volume_id=doomed.volume_id)
         return False

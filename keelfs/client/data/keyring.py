@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.client.session.attachment import Attachment
 from keelfs.objects.codec import Codec
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeyUnusable
@@ -112,17 +113,17 @@ class Keyring:
 
 
 async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:
-    """The keyring of a client's volume. It follows the settings through `meta.on_settings`. Raises KeyUnusable."""
-    keyring, cluster = Keyring(meta.settings, source), meta.cluster
+    """The keyring of a client's volume. It follows the settings at each attach. Raises KeyUnusable."""
+    keyring, cluster = Keyring(meta.settings, source), meta.attachment.cluster
 
-    def follow(settings: VolumeSettings) -> None:
+    def follow(attachment: Attachment) -> None:
         nonlocal cluster
         # A restored or promoted cluster may never have had the newest key. It has none of this mount's slice numbers either.
-        keyring.follow(settings, may_go_back=not meta.session_id or meta.cluster != cluster)
-        cluster = meta.cluster
+        keyring.follow(attachment.settings, may_go_back=not meta.session_id or attachment.cluster != cluster)
+        cluster = attachment.cluster
         meta.slice_ids.skip_to(keyring.first_slice)  # new data gets the newest key
 
-    meta.on_settings = follow
+    meta.events.attached.subscribe(follow)
     await asyncio.to_thread(keyring.unlock)
     return keyring
 

@@ -40,7 +40,7 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
         if settings.data_access is DataAccess.PRESIGNED or settings.mirror_store:
             foreign = None  # this client cannot read the record
         else:
-            holder = ownership.Holder(meta.cluster, settings.uuid)
+            holder = ownership.Holder(meta.attachment.cluster, settings.uuid)
             looking = looking or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), holder))
             if (await asyncio.wait([looking], timeout=REPORTING_S))[0]:
                 found, looking = looking.result(), None

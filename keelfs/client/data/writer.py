@@ -184,7 +184,7 @@ class Writer:
     # uploads
 
     def _seal(self) -> None:
-        self.dirty.seal_behind(self._service.behind_bytes(self._ino))
+        self.dirty.seal_behind(self._service.write_back_bytes(self._ino))
         self.dirty.seal_all()
         if self.dirty.ready:
             self._submit()

@@ -133,7 +133,7 @@ class FileIo:
             if leased and self._known.pages.get(ino) == version:
                 return self._open_leased(attr, flags)
             known = None if leased or self._late.removals else self._cached.get(ino)
-            if known is not None and known.data_version == version and self._meta.cached_opens:
+            if known is not None and known.data_version == version and self._meta.attachment.cached_opens:
                 return self._open_cached(attr, flags, known.first)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
             self._require_mode(attr or await self._ask_attr(ino), flags)
@@ -721,14 +721,14 @@ class FileIo:
         if is_useless and file.dirty and not file.gone:
             await self.shelter.keep_unsaved(file, why)
         if not why:  # otherwise a refused commit may still wait for the next stream
-            self.shelter.meta.make_unconditional(file.ino)
+            self.shelter.meta.session.make_unconditional(file.ino)
         return is_useless
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         if (closing := file.data.close()) is not None:
             await closing
         if self.shelter is not None:
-            self.shelter.meta.make_unconditional(file.ino)
+            self.shelter.meta.session.make_unconditional(file.ino)
         file.used = self._known.data.file(attr)
         file.attr, file.version = attr, version_of(attr)
 

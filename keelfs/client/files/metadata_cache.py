@@ -60,9 +60,9 @@ class MetadataCache:
     ) -> None:
         """`kernel_ttl_s`: how long the kernel caches names and attributes that are not invalidated."""
         self.meta = meta
-        meta.on_notification = self.notified
-        meta.in_effect = self.in_effect
-        meta.holds_follow = self.holds_follow
+        meta.events.notification.subscribe(self.notified)
+        meta.events.in_effect.subscribe(self.in_effect)
+        meta.events.holds_follow.subscribe(self.holds_follow)
         self.data = data
         self.root = meta.root
         self.kernel: KernelCache | None = None

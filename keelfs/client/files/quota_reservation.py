@@ -24,7 +24,7 @@ from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
-from keelfs.client.session.meta_api import EXPIRED
+from keelfs.client.session.events import EXPIRED
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class QuotaReservation:
         self._made: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
         self._covers: dict[int, Cover] = {}
         self._ticking = False
-        self.limited = meta.limited
+        self.limited = meta.attachment.limited
         self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, what: None
         self.attr_of: Callable[[int], Attr | None] = lambda ino: None
 
@@ -266,7 +266,7 @@ class QuotaReservation:
 
     def reset(self, reason: str) -> None:
         """The stream was lost or replaced, and all pools with it. Reserve room for dirty data again."""
-        self.limited = self._meta.limited
+        self.limited = self._meta.attachment.limited
         self.moved()
         self._pools = {0: Pool(0)}
         if reason == EXPIRED:

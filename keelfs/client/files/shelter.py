@@ -141,7 +141,7 @@ class Shelter:
         made = await self._change(mkdir=pb.MkDir(parent=self.meta.root, name=name, mode=0o700, cred=_owner(attr)))
         ino = self._of_user[uid] = Attr(made.attr).ino
         if made.HasField("lease"):
-            self.meta.tell(pb.ClientFrame(returned=[ino]))
+            self.meta.sender.tell(pb.ClientFrame(returned=[ino]))
         self._private[ino] = (self.meta.root, name)
         return ino
 
@@ -285,10 +285,10 @@ class Shelter:
         return found
 
     def ask(self, **operation: object) -> asyncio.Future[pb.Response]:
-        return self.meta.send(pb.Request(**operation), change=False)  # type: ignore[arg-type]  # one field, by its name
+        return self.meta.sender.send(pb.Request(**operation), change=False)  # type: ignore[arg-type]  # one field, by its name
 
     def _change(self, **operation: object) -> asyncio.Future[pb.Response]:
-        return self.meta.send(pb.Request(**operation), change=True)  # type: ignore[arg-type]  # one field, by its name
+        return self.meta.sender.send(pb.Request(**operation), change=True)  # type: ignore[arg-type]  # one field, by its name
 
 
 def unknown_name(ino: int) -> bytes:

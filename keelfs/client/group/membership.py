@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.group.placement import Member, Placement
+from keelfs.client.session.events import RECONNECTED
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -48,12 +49,14 @@ class Membership:
     def join(self, host: str, port: int) -> None:
         """Join now, and on each new stream."""
         self._entry.host, self._entry.port = host, port
-        self._meta.membership = self
+        self._meta.events.group_changed.subscribe(self.take)
+        self._meta.events.reset.subscribe(self._reset)
         self.join_again()
 
     def leave(self) -> None:
         """Stop following. The service removes the member with its stream."""
-        self._meta.membership = None
+        self._meta.events.group_changed.unsubscribe(self.take)
+        self._meta.events.reset.unsubscribe(self._reset)
         if self._joining is not None:
             self._joining.cancel()
         self._set({})
@@ -77,6 +80,10 @@ class Membership:
             return self._private.exchange(X25519PublicKey.from_public_bytes(member.key))
         except ValueError:
             return None
+
+    def _reset(self, reason: str) -> None:
+        if reason == RECONNECTED:
+            self.join_again()
 
     def join_again(self) -> None:
         """The session has a new stream."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr, version_of
 from keelfs.client.lease.demand import Demand
-from keelfs.client.lease.journal import Journal, Sending
+from keelfs.client.lease.journal import Journal
+from keelfs.client.lease.link import Link
 from keelfs.client.lease.local_state import LocalState
 from keelfs.core.cluster import formats
 from keelfs.protocol.wire import RELEASED_MAX
@@ -25,28 +26,9 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
-    from keelfs.client.session.id_ranges import IdRanges
-    from keelfs.client.session.server_time import ServerTime
-    from keelfs.objects.volume_settings import VolumeSettings
-
     _Answer = asyncio.Future[pb.Response]
 
 _log = get_logger(__name__)
-
-
-class Link(Sending, Protocol):
-    """The session, as the leases use it."""
-
-    inode_ids: IdRanges
-    settings: VolumeSettings
-    time: ServerTime
-    on_notification: Callable[[pb.Notification], None] | None
-
-    def hold(self, ino: int) -> None: ...
-    def release(self, ino: int) -> None: ...
-    def is_open(self, ino: int) -> bool: ...
-    def tell(self, frame: pb.ClientFrame) -> None:
-        """Send a frame on the current stream, ahead of queued requests. Does nothing without a stream."""
 
 
 class HeldDirectories:
@@ -77,7 +59,7 @@ class HeldDirectories:
             if reached is not None:
                 await reached
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max))
-            self._take((await self._link.send(request, change=False)).lease, self._touched[ino])
+            self._take((await self._link.sender.send(request, change=False)).lease, self._touched[ino])
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
@@ -109,7 +91,7 @@ class HeldDirectories:
         if lease.ino in touched or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
-        settings = self._link.settings
+        settings = self._link.attachment.settings
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
         self.hand_over(touched - self.state.directories.keys())
@@ -149,8 +131,8 @@ class HeldDirectories:
         """The change that is about to enter the journal has removed an inode's last name. That also ends its lease."""
         self.state.drop(ino)
         self.gate = self.state.version
-        if self._link.is_open(ino):
-            self._link.tell(pb.ClientFrame(opened=[ino]))
+        if self._link.session.is_open(ino):
+            self._link.sender.tell(pb.ClientFrame(opened=[ino]))
 
     def return_all(self) -> None:
         """Return every directory, without relying on the records in the local state."""
@@ -179,19 +161,18 @@ class HeldDirectories:
     def _left(self, inodes: Iterable[int], directories: Collection[int]) -> None:
         """These inodes have left the state."""
         self.gate = self.journal.last
-        opened = list(filter(self._link.is_open, inodes))
+        opened = list(filter(self._link.session.is_open, inodes))
         for at in range(0, len(opened), RELEASED_MAX):
-            self._link.tell(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
-        if self._link.on_notification is not None:
-            for ino in (*directories, *opened):  # an answer under way may have older attributes, and must not be cached
-                self._link.on_notification(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
+            self._link.sender.tell(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
+        for ino in (*directories, *opened):  # an answer under way may have older attributes, and must not be cached
+            self._link.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
 
     def _give_back(self, what: int) -> None:
         stream = self._stream
 
         def tell() -> None:
             if stream is self._stream:
-                self._link.tell(pb.ClientFrame(returned=[what]))
+                self._link.sender.tell(pb.ClientFrame(returned=[what]))
 
         self.journal.when_answered(self.journal.last, tell)
 
@@ -201,4 +182,4 @@ class HeldDirectories:
         attr = Attr(response.attr)
         self.state.advance(version_of(attr))
         if request.HasField("create"):  # the session has counted the open file a second time
-            self._link.release(attr.ino)
+            self._link.sender.release(attr.ino)

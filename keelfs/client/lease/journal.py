@@ -18,10 +18,11 @@ from bisect import insort
 from collections import deque
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
+from keelfs.client.lease.link import Link
 from keelfs.client.lease.replay import Made, Replay
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
@@ -42,24 +43,6 @@ ANY: Final = 0  # instead of an inode
 _log = get_logger(__name__)
 
 
-class Sending(Protocol):
-    """The session, as the journal uses it."""
-
-    root: int
-
-    def send(self, request: pb.Request, *, change: bool, answer: _Answer | None = None) -> _Answer:
-        """Send a request now, after all earlier ones. `answer`: the future to complete, instead of a new one."""
-
-    def change_behind(self, request: pb.Request) -> _Answer:
-        """Send a change with the next batch, after all earlier ones."""
-
-    def push(self) -> None:
-        """Send at once what `change_behind` has put off."""
-
-    def forget_all(self) -> None:
-        """Drop all caches."""
-
-
 class _Queued(NamedTuple):
     """A local change with its `version`, `attr` and `name` (see Made). Or another change that follows that version, with the
     `answer` that its caller waits for, and the `id` that the caller gave it."""
@@ -77,11 +60,10 @@ class Journal:
     """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: how many replays
     have set changes aside."""
 
-    def __init__(
-        self, sending: Sending, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
-    ) -> None:
+    def __init__(self, link: Link, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]) -> None:
         """`applied` gets each answer of the service. `failed` must end all local changes."""
-        self._sending = sending
+        self._link = link
+        self._sender = link.sender
         self._on_applied = applied
         self._on_failed = failed
         self._loop = asyncio.get_running_loop()
@@ -171,7 +153,7 @@ class Journal:
     def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
         """Send a change that the service decides, after all local ones so far."""
         if not self._order and not self.is_queueing:
-            return self._sending.send(request, change=True)
+            return self._sender.send(request, change=True)
         answer: _Answer = self._loop.create_future()
         change = _Queued(request, self.last, answer=answer, id=request.id)
         if not self.is_queueing:
@@ -221,7 +203,7 @@ class Journal:
     def _ship(self, change: _Queued) -> None:
         request = change.request
         request.after = self._last_seq if self._flying else 0
-        answer = self._sending.change_behind(request)
+        answer = self._sender.write_back(request)
         self._flying, self._last_seq = self._flying + 1, request.seq
         answer.add_done_callback(partial(self._answered, change))
 
@@ -237,7 +219,7 @@ class Journal:
         if request.after:
             self._following[answer] = change
             answer.add_done_callback(self._followed)
-        self._sending.send(request, change=True, answer=answer)
+        self._sender.send(request, change=True, answer=answer)
 
     def _ship_queue(self) -> None:
         self._pack_ready.set()
@@ -250,18 +232,18 @@ class Journal:
                 self._pass_on(change, change.answer)
             if change.pack is not None and self.packer is not None:
                 self.packer.sent(change.pack)
-        self._sending.push()
+        self._sender.flush()
 
     def _push(self, last: int) -> None:
         if self.packer is not None and self._filling_since <= last:
             self.packer.seal()
-        self._sending.push()
+        self._sender.flush()
 
     def hurry(self) -> None:
         """Another mount waits for all changes so far."""
         if self.packer is not None:
             self.packer.hurry()
-        self._sending.push()
+        self._sender.flush()
 
     def _answered(self, change: _Queued, answer: _Answer) -> None:
         self._flying -= 1
@@ -323,11 +305,11 @@ class Journal:
         self._is_stopped = False
         await _survive(replay.finish(), replay)
         if replay.affected:
-            self._unreported |= {ANY, self._sending.root, *replay.affected}
+            self._unreported |= {ANY, self._link.attachment.root, *replay.affected}
             self._why_lost = replay.why
             self.lost += 1
             self.on_set_aside([change.request for change in done])
-            self._sending.forget_all()
+            self._link.forget_all()
         self._replay = self._replaying = None
         for change in done:
             self._given_up.pop(change.version, None)
@@ -341,8 +323,8 @@ class Journal:
         request.after = 0
         if version <= self._seen[0]:
             request.seen = max(request.seen, self._seen[1])
-        answer = self._sending.change_behind(request)
-        self._sending.push()
+        answer = self._sender.write_back(request)
+        self._sender.flush()
         self._on_applied(request, await answer)
 
     def _remove(self, version: int) -> None:

@@ -12,15 +12,17 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from keelfs.base.errors import Refusal
+from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.lease import local_reads
-from keelfs.client.lease.held_directories import HeldDirectories, Link
+from keelfs.client.lease.held_directories import HeldDirectories
+from keelfs.client.lease.link import Link
+from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
 from keelfs.core.inode import ancestors
@@ -40,22 +42,50 @@ _log = get_logger(__name__)
 
 
 class Router:
-    """The requests of one mount. `read`, `change` and `behind_bytes` are those of MetaApi."""
+    """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
     def __init__(self, link: Link, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self.held = HeldDirectories(link, clock_ns)
         self.state = self.held.state
         self.journal = self.held.journal
+        self.leased = self.state.inodes
         #: Gets each local change before the journal does, with its answer, and whether it has to wait for a pack.
         self.on_change: Callable[[pb.Request, pb.Response, bool], None] | None = None
         self._link = link
         self._loop = asyncio.get_running_loop()
 
-    def behind_bytes(self, ino: int) -> int:
+    @property
+    def version(self) -> int:
+        return self.state.version
+
+    def settled(self, ino: int) -> asyncio.Future[None] | None:
+        return self.journal.settled(ino)
+
+    def drained(self) -> asyncio.Future[None] | None:
+        return self.journal.reached(self.journal.last)
+
+    def write_back_bytes(self, ino: int) -> int:
         packer = self.journal.packer
         if packer is None or ino not in self.state.inodes or not self.held.may_spill or packer.is_paused:
             return 0
         return min(SPILL_MAX, packer.pack_bytes)
+
+    # --- events of the session ---
+
+    def reset(self, reason: str) -> None:
+        if reason == DORMANT:
+            self.journal.fail_locks(FsError(errno.EIO, "the session has expired"))
+        self.held.reset(connected=reason == RECONNECTED)
+
+    def session_ended(self, error: FsError) -> None:
+        self.journal.abandon(FsError(errno.EIO, error.detail))
+
+    def frame_delivered(self, notifications: Sequence[pb.Notification]) -> None:
+        for notification in notifications:
+            self.held.notified(notification)
+
+    def cancelled(self, answer: _Answer) -> bool:
+        return self.journal.cancelled(answer)
 
     # --- reads ---
 
@@ -65,7 +95,7 @@ class Router:
         if local_reads.sums_up(kind, message):
             return self.journal.after(self.journal.last, partial(self._ask, request))
         if kind not in footprint.FIELDS:
-            return self._link.send(request, change=False)
+            return self._link.sender.send(request, change=False)
         ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
         answer = self._read_here(kind, message) if ino in self.state.inodes else None
         return answer or self.journal.after(self._needed(ino, request), partial(self._ask, request))
@@ -97,11 +127,11 @@ class Router:
         except errors.CorruptState:
             return None
         if kind == "open" or (kind == "lookup" and message.hold):
-            self._link.hold(Attr(response.attr).ino)
+            self._link.session.hold(Attr(response.attr).ino)
         return self._done(response)
 
     def _ask(self, request: pb.Request) -> _Answer:
-        answer = self._link.send(request, change=False)
+        answer = self._link.sender.send(request, change=False)
         answer.add_done_callback(self._correct)
         return answer
 
@@ -232,7 +262,7 @@ class Router:
         if parts is not None and packer is not None:
             pack = packer.add(request.commit_slices, parts, state.has_contents)
         elif kind == "create" and result.inode is not None:
-            self._link.hold(result.inode.ino)
+            self._link.session.hold(result.inode.ino)
         frame = pb.ServerFrame()
         encode_result(frame, 0, result, shift=0)
         response = frame.responses[0]
@@ -263,7 +293,7 @@ class Router:
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
         # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
         if kind in _INDEPENDENT or (kind == "set_lock" and request.set_lock.wait):
-            answer = self._link.send(request, change=True)
+            answer = self._link.sender.send(request, change=True)
         else:
             answer = self.journal.send(request, urgent=kind != "note_reads")
         answer.add_done_callback(self._correct)

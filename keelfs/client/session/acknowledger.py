@@ -7,35 +7,34 @@ invalidations and those of all earlier ones are in effect.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.session.events import SessionEvents
 from keelfs.protos import meta_pb2 as pb
-
-#: Returns what to wait for until these invalidations are in effect; None: they are.
-InEffect = Callable[[Sequence[pb.Notification]], Awaitable[None] | None]
 
 
 class Acknowledger:
     """For one stream. `write` sends a frame."""
 
-    def __init__(self, write: Callable[[bytes], None], in_effect: InEffect) -> None:
+    def __init__(self, write: Callable[[bytes], None], events: SessionEvents) -> None:
         self._holds_until = 0  # the last notice that concerned a file without a hold
         self._write = write
-        self._in_effect = in_effect
+        self._events = events
         self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
         self._tasks = BackgroundTasks()
 
-    def take(self, frame: pb.ServerFrame, *, holds_follow: bool = False) -> None:
-        """Acknowledge a frame, now or when its invalidations are in effect. `holds_follow`: see MetaApi."""
-        if holds_follow:
+    def take(self, frame: pb.ServerFrame) -> None:
+        """Acknowledge a frame, now or when its invalidations are in effect."""
+        if any(self._events.holds_follow.ask(frame.notifications)):
             self._holds_until = frame.notice
-        waiting = self._in_effect(frame.notifications)
-        self._pending[frame.notice] = waiting is None
-        if waiting is None:
+        waits = [one for one in self._events.in_effect.ask(frame.notifications) if one is not None]
+        self._pending[frame.notice] = not waits
+        if not waits:
             self._report()
         else:
+            waiting = waits[0] if len(waits) == 1 else _all(waits)
             self._tasks.add(asyncio.ensure_future(waiting)).add_done_callback(partial(self._finished, frame.notice))
 
     def close(self) -> None:
@@ -55,3 +54,8 @@ class Acknowledger:
             heard = first
         if heard:
             self._write(pb.ClientFrame(heard=heard, holds_follow=holds_follow).SerializeToString())
+
+
+async def _all(waits: list[Awaitable[None]]) -> None:
+    """A bare `gather` does not count as cancelled after `cancel`, so its frame would be acknowledged."""
+    await asyncio.gather(*waits)

@@ -45,7 +45,7 @@ class CertificateWatch:
     async def run(self) -> None:
         while True:
             await self.look(time.time())
-            await asyncio.sleep(self._meta.ttl_s * random.uniform(0.1, 0.5))
+            await asyncio.sleep(self._meta.attachment.ttl_s * random.uniform(0.1, 0.5))
 
     async def look(self, now_s: float) -> None:
         """Check the files once. `now_s`: since the epoch."""
@@ -53,8 +53,8 @@ class CertificateWatch:
         dropped, self._trusted = self._trusted - trusted, trusted
         if dropped or (self._is_renewed(credential) and await self._is_usable(credential)):
             self._credential = credential
-            self._meta.reconnect("reconnecting with the renewed certificates")
-        elif warning := self._reminder.due(self._meta.certificate_expires_s, now_s):
+            self._meta.connector.reconnect("reconnecting with the renewed certificates")
+        elif warning := self._reminder.due(self._meta.attachment.certificate_expires_s, now_s):
             _log.warning(warning, certificate=str(self._tls.files.cert or "the one that signed the token"))
         if warning := self._grant_reminder.due(self._meta.terms.expires_s, now_s):
             _log.warning(warning)
@@ -72,7 +72,7 @@ class CertificateWatch:
     async def _is_usable(self, credential: bytes) -> bool:
         names = _certificate_names if self._token is None else _token_names
         if await asyncio.to_thread(lambda: names(credential) == names(self._credential)):
-            obstacle = await self._meta.try_credentials()
+            obstacle = await self._meta.dialer.try_credentials()
         else:
             obstacle = "it has another name, and a session cannot change its name; mount again, or put the old files back"
         if obstacle and obstacle != self._obstacle:

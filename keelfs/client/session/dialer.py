@@ -1,9 +1,9 @@
 """Finds the leader among all known nodes and attaches to it.
 
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
-              no answer yet, after STAGGER_S, or refused ──────────> the next address beside it
+              no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
-- Attempts overlap, so that an address that never answers costs STAGGER_S and not a timeout. The first attempt to attach wins;
+- Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
 - After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only make more work.
   So the waits grow by SESSION_S for each session of the cluster.
@@ -17,22 +17,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.base.clock import Clock
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.redial import Endpoints, Round
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb
 
-STAGGER_S: Final = 0.3
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
 ABANDONED_FOR_S: Final = 60.0  # an attempt cancelled longer ago than this cannot take effect any more
+_NO_SESSION: Final = 2**63 - 1  # no session ever has this number
 
 
 class Found(NamedTuple):
@@ -83,15 +84,20 @@ def _decides(ended: StreamEnded) -> bool:
 
 
 class Dialer:
-    """`attach_s`: time limit of each attempt. `stagger_s`: head start of an attempt before the next one begins."""
+    """`named`: the addresses in the URL. `attach_message` returns the session's Attach, as of now."""
 
     def __init__(
-        self, named: Sequence[Address], access: Access, clock: Clock, *, attach_s: float, stagger_s: float = STAGGER_S
+        self,
+        named: Sequence[Address],
+        attach_message: Callable[[], pb.Attach],
+        access: Access,
+        clock: Clock,
+        timeouts: Timeouts,
     ) -> None:
-        self._access = access
+        self.access = access
         self._clock = clock
-        self._attach_s = attach_s
-        self._stagger_s = stagger_s
+        self._attach_message = attach_message
+        self._timeouts = timeouts
         self._endpoints = Endpoints(named)
         self._abandoned_at_s = float("-inf")
         self._current: Address | None = None
@@ -124,7 +130,7 @@ class Dialer:
                 address = parse_address(text)
             except ClientError:
                 continue
-            if self._access.refusal(address) is None:
+            if self.access.refusal(address) is None:
                 found.append(address)
         if found:
             self._endpoints.learn(found)
@@ -134,9 +140,9 @@ class Dialer:
         if self._current is not None:
             self._endpoints.demote(self._current)
 
-    async def search(self, attach: pb.Attach, *, first: Address | None = None, others_only: bool = False) -> Found:
+    async def search(self, *, first: Address | None = None, others_only: bool = False) -> Found:
         """Try every node, starting with `first`. `others_only` excludes the one in use. Raises NotFound."""
-        avoid = self._current if others_only else None
+        attach, avoid = self._attach(), self._current if others_only else None
         order = [address for address in self._endpoints.all if address != avoid]
         turn = Round([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[Found], Address] = {}
@@ -156,10 +162,30 @@ class Dialer:
             await self._abandon(attempts)
         raise NotFound(failures)
 
+    async def try_credentials(self) -> str:
+        """Why the node in use would refuse a new stream; empty if it would not. This asks for a session that does not exist,
+        which the node notices only after it has accepted the certificate and found a grant."""
+        assert self._current is not None
+        attach = self._attach()
+        attach.session = _NO_SESSION
+        del attach.open_inodes[:]
+        try:
+            stream, *_ = await open_stream(self._current, attach, self._timeouts.attach_s, self.access, lambda: None)
+        except StreamEnded as ended:
+            return "" if ended.end is StreamEnd.SESSION_OVER else str(ended)
+        await stream.close()
+        return ""
+
+    def _attach(self) -> pb.Attach:
+        attach = self._attach_message()
+        if self.access.token is not None:
+            attach.token = self.access.token.current()
+        return attach
+
     def _begin(self, address: Address, attach: pb.Attach, attempts: dict[asyncio.Task[Found], Address]) -> None:
         async def attempt() -> Found:
-            timeout_s = self._attach_s + 2 * self.crowd_s
-            stream, attached, asked_s = await open_stream(address, attach, timeout_s, self._access, self._note_abandoned)
+            timeout_s = self._timeouts.attach_s + 2 * self.crowd_s
+            stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, self._note_abandoned)
             return Found(stream, attach, attached, address, asked_s)
 
         attempts[asyncio.create_task(attempt(), name=f"attach at {address}")] = address
@@ -172,7 +198,7 @@ class Dialer:
         avoid: Address | None,
     ) -> Found | None:
         """Wait for an attempt to end, or until the next may begin. Records failures; returns the first that has attached."""
-        stagger_s = self._stagger_s + self.crowd_s if turn else None
+        stagger_s = self._timeouts.stagger_s + self.crowd_s if turn else None
         done, _ = await asyncio.wait(attempts, timeout=stagger_s, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             address = attempts[task]

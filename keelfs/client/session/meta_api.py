@@ -5,66 +5,41 @@ the operation; the client sets `id` and `seq`.
 
 Coherence (docs/internals/client-protocol.md): if another client changes something that was read through the live stream, a
 notification follows.
-`on_reset` is called before the first request of a new stream is answered. So cached data is current until a notification or a
+`reset` is emitted before the first request of a new stream is answered. So cached data is current until a notification or a
 reset. An answer may be handled after a notification that came with or after it; staleness.py handles that.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol
+import asyncio
+from collections.abc import Awaitable
+from typing import Protocol
 
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.session.acknowledger import InEffect
-    from keelfs.client.session.server_time import ServerTime
-    from keelfs.protos import meta_pb2 as pb
-
-#: `on_reset`: the session is over, and the server has released everything that it held open.
-EXPIRED: Final = "expired"
-#: `on_reset`: the session has expired, with its locks and open files. Its changes and written data are still good, because the
-#: client wakes it. If that fails, EXPIRED follows.
-DORMANT: Final = "dormant"
-#: `on_reset`, after EXPIRED: the server denies access. Every request fails at once, until the next reset.
-DENIED: Final = "denied"
-RECONNECTED: Final = "reconnected"
+from keelfs.client.session.attachment import Attachment
+from keelfs.client.session.events import SessionEvents
+from keelfs.client.session.server_time import ServerTime
+from keelfs.protos import meta_pb2 as pb
 
 
 class MetaApi(Protocol):
+    attachment: Attachment
+    events: SessionEvents
+    time: ServerTime
+
     @property
     def root(self) -> int:
         """The root inode of the mount."""
 
-    time: ServerTime
-    #: Whether there is a stream to the service now.
-    connected: bool
-    #: The session's lease period; 0 if the service has named none.
-    lease_s: float
-    #: Whether the volume had any byte limit at the last attach (quota_reservation.py).
-    limited: bool
-    #: Whether the service keeps a removed file for this session until its Open has had time to arrive (open_cache.py).
-    cached_opens: bool
-    #: Whether the client has lost the right to cache, since the last attach. No change of another mount waits for it then.
-    uncached: bool
-    #: Called on the event loop for every notification, but not for those that a reset has overtaken.
-    on_notification: Callable[[pb.Notification], None] | None
-    #: Called on the event loop when notifications may have been missed. Reasons: EXPIRED when the session is over,
-    #: RECONNECTED before the first answer of the next stream, or any other.
-    on_reset: Callable[[str], None] | None
-
-    #: Returns what to wait for until these invalidations are in effect; None: they are. The service waits for that before it
-    #: answers the changes that caused them.
-    in_effect: InEffect
-    #: Returns whether these invalidations concern an open file whose Open the service may not have yet.
-    holds_follow: Callable[[Sequence[pb.Notification]], bool]
+    @property
+    def connected(self) -> bool:
+        """Whether there is a stream to the service now."""
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        """Send a read. The future raises FsError."""
+        """Send a read. The future raises FsError. Do not keep the response: it shares its frame's memory."""
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        """Send a change, applied exactly once. The future raises FsError; a result means durable, except under a
-        lease. For a lock that may wait, this sets `request.seq` at once."""
+        """Send a change, applied exactly once even if cancelled. The future raises FsError; a result means durable, except
+        under a lease. For a lock that may wait, this sets `request.seq` at once."""
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         """Completes when all changes that were answered so far are durable. None: they are. Raises EIO if changes
@@ -75,7 +50,7 @@ class MetaApi(Protocol):
         holding the file's lock or a page in the kernel: the other mount may be waiting for this one to drop its pages."""
 
     def check_lease(self) -> None:
-        """Call `on_reset` now if the lease on the caches has lapsed."""
+        """Emit `reset` now if the lease on the caches has lapsed."""
 
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""

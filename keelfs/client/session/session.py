@@ -1,6 +1,6 @@
 """The state of a session with the metadata service, without I/O: requests, answers, and inodes that are held open.
 
-It turns requests into frames, and responses into results; meta_client.py sends and receives the frames. Rules:
+It turns requests into frames, and responses into results; sender.py and receiver.py move the frames. Rules:
  - A request is encoded once, when it is submitted. After a lost connection the same bytes are sent again: same seq, same
    operation, in the order of submission. So the service's exactly-once rule (meta.proto) covers every change.
  - A change keeps its place until it is answered, even if its caller is gone. Only then may the watermark of answered seqs pass
@@ -309,7 +309,7 @@ class Session:
 
     # streams
 
-    def attach(self, volume: str, subdir: bytes, client: str, consistency: pb.Consistency.ValueType = pb.SESSION) -> pb.Attach:
+    def attach(self, volume: str, subdir: bytes, client: str) -> pb.Attach:
         """The first message of a stream: begins a new session, or resumes this one with the inodes that it holds open."""
         return pb.Attach(
             volume=volume,
@@ -321,10 +321,13 @@ class Session:
             protocol=1,
             acknowledges=True,
             decodes=2,
-            consistency=consistency,
             wakes=self.is_dormant,
             new_secret=b"" if self.id else self._new_secret,
         )
+
+    def accepted(self, attached: pb.Attached) -> None:
+        """The leader has accepted an attach."""
+        self.id, self.secret = attached.session, attached.secret
 
     def holds_only(self, told: Iterable[int]) -> bool:
         """Whether all held inodes are among those that an attach has listed."""

@@ -53,9 +53,9 @@ class MetaSliceService:
         """The slice is committed, or never will be. Call this once for each number, when that is certain."""
         self._client.slice_ids.settled(slice_id)
 
-    def behind_bytes(self, ino: int) -> int:
+    def write_back_bytes(self, ino: int) -> int:
         """Data within this many bytes from the start of the file may be committed with `spills`, without an upload first."""
-        return self._client.behind_bytes(ino)
+        return self._client.write_back_bytes(ino)
 
     async def drained(self) -> None:
         """Return when the data of all such commits is stored."""

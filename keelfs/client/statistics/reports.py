@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.clock import LoopClock
-from keelfs.client.lease.leasing_client import LeasingClient
+from keelfs.client.lease.router import Router
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.objects.durations import message
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.latency import Durations
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -53,7 +54,7 @@ class Statistics:
         self._version = version
         self._store = store
         self._data = data
-        self._round_trips = meta.time_round_trips()
+        self._round_trips = meta.session.round_trips = Durations()  # a batch of changes under leases counts as one
         self._began_s = time.monotonic()
 
     def report(self) -> MountReport:
@@ -69,7 +70,7 @@ class Statistics:
             found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"], "group": data[f"group_{outcome}"]}
             counts.update({cache: count for cache, count in found.items() if count})
         report.dirty_bytes = data["dirty_bytes"]
-        if isinstance(self.meta, LeasingClient):
+        if isinstance(self.meta.router, Router):
             journal = self.meta.router.journal
             report.journal_changes = len(journal)
             report.dirty_bytes += 0 if journal.packer is None else journal.packer.unstored_bytes
@@ -114,12 +115,12 @@ class Reporter:
         self._clock = clock or LoopClock()
         self._chance = chance
         self._timer: Timer
-        statistics.meta.on_stream = self._send_again
+        statistics.meta.events.stream_started.subscribe(self._send_again)
         self._send()
 
     def close(self) -> None:
-        self._statistics.meta.on_stream = lambda: None
-        self._statistics.meta.last_words = self._frame().SerializeToString()
+        self._statistics.meta.events.stream_started.unsubscribe(self._send_again)
+        self._statistics.meta.sender.final_frame = self._frame().SerializeToString()
         self._timer.cancel()
 
     def _frame(self) -> pb.ClientFrame:
@@ -133,4 +134,4 @@ class Reporter:
         statistics = self._statistics
         self._timer = self._clock.call_later(INTERVAL_S * (1 - _JITTER * self._chance()), self._send)
         statistics.requests.next_period()
-        statistics.meta.tell_soon(self._frame())
+        statistics.meta.receiver.piggyback(self._frame())

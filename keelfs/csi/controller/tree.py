@@ -19,7 +19,8 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError, FsError, Refusal
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
@@ -195,7 +196,9 @@ async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Tree | 
 async def _attached(secret: Secret, volume: str, top: str, access: Access) -> MetaClient | None:
     name, timeouts = f"{socket.gethostname()}: keelfs csi controller", Timeouts(close_s=1.0)
     try:
-        return await MetaClient.connect(secret.url(volume, top), name, access=access, timeouts=timeouts, consistency=pb.STRONG)
+        return await MetaClient.connect(
+            secret.url(volume, top), name, access=access, timeouts=timeouts, options=pb.Attach(consistency=pb.STRONG)
+        )
     except ClientError as error:
         if error.exit_code == ExitCode.DENIED:  # the servers do not tell a client without a grant whether the volume exists
             why = f"{error} Also check the spelling of `volume` and `directory` in the StorageClass."

@@ -26,8 +26,9 @@ from keelfs.admin.doctor.scope import Remote
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.blocks.url_source import UrlSource
-from keelfs.client.session.meta_client import MetaClient, Timeouts
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.terms import Terms
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import ownership
@@ -37,15 +38,6 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2
 
 _READS: Final = 3
-
-
-class _Visitor(MetaClient):
-    """An ordinary attach may recall a lease, or replace the session of a mount that is cut off. A diagnosis must not."""
-
-    def _attach(self) -> meta_pb2.Attach:
-        attach = super()._attach()
-        attach.diagnostic = True
-        return attach
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +73,13 @@ def _attach(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached | facts
 
 
 async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
-    meta = await _Visitor.connect(
+    meta = await MetaClient.connect(
         url,
         f"{socket.gethostname()}: keelfs doctor (process {os.getpid()})",
         access=Access(remote.tls.context() if remote.tls is not None else None, remote.insecure, remote.token),
         timeouts=Timeouts(attach_s=limit_s, election_s=limit_s, full_s=0, read_s=limit_s, close_s=limit_s / 2),
-        consistency=meta_pb2.LOCAL,  # a mirror need not ask its source
+        # An ordinary attach may recall a lease, or replace the session of a mount that is cut off. A diagnosis must not.
+        options=meta_pb2.Attach(diagnostic=True, consistency=meta_pb2.LOCAL),  # LOCAL: a mirror need not ask its source
     )
     try:
         await asyncio.sleep(0)  # the client begins to serve its stream; otherwise `close` would leave the session open
@@ -97,7 +90,7 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
                 signed = urls.get if urls is not None else ()
             except ObjectStoreError as error:
                 signed = facts.Unknown(f"the leader signs no URLs: {error}", failed=True)
-        return _Attached(meta.settings, meta.terms, meta.cluster, signed)
+        return _Attached(meta.settings, meta.terms, meta.attachment.cluster, signed)
     finally:
         await meta.close()
 

@@ -1,0 +1,46 @@
+"""What the leader tells a client when it attaches. Each new stream brings a new Attachment."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from keelfs.client.session.terms import Terms
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import meta_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """The defaults stand for a client that has not attached yet."""
+
+    volume_id: int = 0
+    root: int = 0  # the inode of the mounted directory
+    cluster: str = ""  # id of the cluster that owns the volume's data
+    settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
+    terms: Terms = field(default_factory=Terms)
+    ttl_s: float = 0.0  # a silent session expires after so long
+    lease_s: float = 0.0  # the period of the lease on the caches; 0 if the service has named none
+    certificate_expires_s: int = 0  # as in Attached
+    #: Whether the volume has any byte limit (files/quota_reservation.py).
+    limited: bool = False
+    #: Whether the service keeps a removed file for this session until its Open has had time to arrive (files/open_cache.py).
+    cached_opens: bool = False
+    #: Whether the client has lost the right to cache. No change of another mount waits for it then.
+    uncached: bool = False
+
+    @classmethod
+    def parse(cls, attached: pb.Attached) -> Attachment:
+        """Raises ClientError if this client cannot read the settings or the grant."""
+        return cls(
+            volume_id=attached.volume_id,
+            root=attached.root,
+            cluster=attached.cluster,
+            settings=VolumeSettings.parse(attached.settings_json),
+            terms=Terms.parse(attached.grant_json),
+            ttl_s=max(attached.ttl_ms, 1) / 1000,
+            lease_s=attached.lease_s,
+            certificate_expires_s=attached.certificate_expires_s,
+            limited=attached.limited,
+            cached_opens=attached.cached_opens,
+            uncached=attached.uncached,
+        )

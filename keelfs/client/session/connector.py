@@ -1,0 +1,314 @@
+"""Keeps a session attached: finds a stream for it, and another one whenever that ends. It decides when a session is over.
+
+- A lost stream is not an error: the session is resumed (dialer.py finds the node, redial.py decides when and in which order),
+  and unanswered requests are sent again.
+- A session that has expired is woken: only its locks and holds are lost. If the server no longer has it, the client attaches
+  with a new one. Then requests that may have taken effect, or that depend on the old one (commits of data), fail with EIO.
+- If the server denies access DENIALS times in a row, the client gives the session up, and all requests fail with EACCES. It
+  keeps asking, slowly, and continues with a new session when the grant, its directory or a valid token is back.
+
+Each of these steps emits `reset`, with a reason from events.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import random
+from typing import Final
+
+from keelfs.base.clock import Clock
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
+from keelfs.client.session.attachment import Attachment
+from keelfs.client.session.dialer import Dialer, Found, NotFound
+from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, LOST, RECONNECTED, SessionEvents
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
+from keelfs.client.session.receiver import FrameReceiver
+from keelfs.client.session.redial import GROWTH, Backoff
+from keelfs.client.session.refusals import refusal
+from keelfs.client.session.sender import RequestSender
+from keelfs.client.session.session import Session
+from keelfs.client.session.timeouts import Timeouts
+from keelfs.client.volume_url import Address, VolumeUrl
+from keelfs.protocol.client_stream import ClientStream
+
+COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
+DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
+DENIED_WAITS_S: Final = (1.0, 10.0)  # the first and the longest wait after a denial
+
+_log = get_logger(__name__)
+
+
+class Connector:
+    """Call `start` or `resume`, and finally `close`."""
+
+    def __init__(
+        self,
+        url: VolumeUrl,
+        session: Session,
+        dialer: Dialer,
+        sender: RequestSender,
+        receiver: FrameReceiver,
+        events: SessionEvents,
+        clock: Clock,
+        rng: random.Random,
+        timeouts: Timeouts,
+    ) -> None:
+        self.reconnects = 0
+        self._url = url
+        self._session = session
+        self._dialer = dialer
+        self._sender = sender
+        self._receiver = receiver
+        self._events = events
+        self._clock = clock
+        self._timeouts = timeouts
+        self._attachment = Attachment()  # the last one
+        self._backoff = Backoff(rng, growth=GROWTH)
+        self._denied_backoff = Backoff(rng, *DENIED_WAITS_S, growth=GROWTH, at_once=False)
+        self._denials = 0  # since the last stream
+        self._complaint = ""  # the last message about certificates and similar problems
+        self._complained_s = float("-inf")
+        self._needs_session = False
+        self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
+
+    async def start(self) -> None:
+        """Attach with a new session. Raises ClientError with a complete message for the user."""
+        found = await self._search_first()
+        try:
+            self._adopt(found, Attachment.parse(found.attached))
+        except ClientError:
+            await found.stream.close()
+            raise
+        self._task = asyncio.create_task(self._run(found.stream), name=f"meta client of {self._url}")
+
+    async def resume(self, volume_id: int, root: int, *, needs_session: bool) -> None:
+        """Attach with a session that another process has begun, however long that takes. Raises ClientError if access is
+        denied. `needs_session`: raise it also if the servers do not know the session, rather than begin another one."""
+        self._attachment, self._needs_session = Attachment(volume_id, root), needs_session
+        stream = await self._search_again(None)
+        self._needs_session = False
+        self._task = asyncio.create_task(self._run(stream), name=f"meta client of {self._url}")
+
+    def reconnect(self, why: str) -> None:
+        """End the stream, and resume the session on a new one."""
+        if not self._sender.is_detaching:
+            self._receiver.stop(StreamEnded(StreamEnd.LOST, why, hint=self._dialer.current))
+
+    async def close(self) -> None:
+        """Wait for answers, then detach, each for at most `close_s`. Requests still unanswered then fail with EIO."""
+        sender, task, close_s = self._sender, self._task, self._timeouts.close_s
+        closed = FsError(errno.EIO, "the metadata client is closed")
+        sender.error = sender.error or closed
+        if task is not None and not task.done():
+            await asyncio.sleep(0)  # right after `start`, the task has not taken the stream yet
+            if self._session.unanswered:
+                await asyncio.wait([sender.all_answered(), task], timeout=close_s, return_when=asyncio.FIRST_COMPLETED)
+            if self._receiver.connected:
+                sender.detach()
+                await asyncio.wait([task], timeout=close_s)
+            task.cancel()
+            await asyncio.wait([task])
+        self._end_session(closed)
+        sender.close()
+        self._receiver.close()
+
+    # from stream to stream
+
+    async def _run(self, stream: ClientStream) -> None:
+        """Serve this stream and its successors until `close`."""
+        try:
+            while True:
+                answered = self._receiver.answered
+                outcome = await self._receiver.serve(stream)
+                if self._sender.is_detaching:
+                    return
+                if self._receiver.answered != answered:  # a node that accepts streams and answers nothing is no success
+                    self._backoff.reset()
+                stream = await self._redial(outcome) if isinstance(outcome, StreamEnded) else await self._fail_over(outcome)
+        except ClientError as error:
+            _log.error("the volume can no longer be used", url=str(self._url), why=str(error))
+            self._give_up(str(error), errno.EACCES if self._denials else errno.EIO)
+        except Exception:
+            _log.exception("the metadata client has failed", url=str(self._url))
+            self._give_up("the metadata client has failed; see the log")
+
+    async def _redial(self, ended: StreamEnded) -> ClientStream:
+        """Open another stream, however long it takes. Raises ClientError if that is impossible."""
+        if ended.end is StreamEnd.REPLACED and not self._dialer.recently_abandoned():
+            raise ClientError("Another process has taken over this session.")
+        self._receiver.drop_lease()
+        self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
+        if ended.end is StreamEnd.SESSION_OVER:
+            self._become_dormant(str(ended))
+        else:
+            _log.warning("the connection to the metadata service is lost", url=str(self._url), why=str(ended))
+            self._events.reset.emit(LOST)
+        if ended.hint is None:
+            self._dialer.lost()
+        return await self._search_again(ended.hint)
+
+    async def _fail_over(self, found: Found) -> ClientStream:
+        """Continue with another node, which leads while the one in use does not answer."""
+        _log.warning("the metadata server does not answer, another one leads", url=str(self._url), leader=str(found.address))
+        self._events.reset.emit(LOST)  # first: it adds the holds of cached opens
+        if not self._session.holds_only(found.attach.open_inodes):  # another inode was opened since that attach
+            await found.stream.close()
+            return await self._redial(StreamEnded(StreamEnd.LOST, "another node leads", hint=found.address))
+        return await self._continue_with(found, self._session.id)
+
+    async def _search_first(self) -> Found:
+        """Unlike a later search, this one has a user waiting for it, so it ends at anything that will not pass by itself."""
+        started_s = self._clock.time()
+        while True:
+            try:
+                return await self._dialer.search()
+            except NotFound as failed:
+                is_full, timeouts = failed.end is StreamEnd.FULL, self._timeouts
+                limit_s = timeouts.full_s if is_full else timeouts.crowded_s if failed.is_crowded else timeouts.election_s
+                if not (is_full or failed.may_pass) or self._clock.time() >= started_s + limit_s:
+                    raise self._refusal(failed) from None
+            await self._clock.sleep(self._backoff.next())
+
+    async def _search_again(self, hint: Address | None) -> ClientStream:
+        while True:
+            await self._clock.sleep(self._backoff.next())
+            session = self._session.id
+            try:
+                found = await self._dialer.search(first=hint)
+            except NotFound as failed:
+                hint = None
+                await self._search_failed(failed, had_session=bool(session))
+            else:
+                return await self._continue_with(found, session)
+
+    async def _search_failed(self, failed: NotFound, *, had_session: bool) -> None:
+        """Prepare the next search. Raises ClientError if none can succeed."""
+        verdict = failed.verdict
+        if why := self._denial(failed):
+            self._denied(why)
+            await self._clock.sleep(self._denied_backoff.next())
+        elif verdict is not None and failed.end is StreamEnd.STALLED:
+            self._session.give_up(verdict.request, FsError(errno.EIO, str(verdict)))
+            self._complain(failed)
+            await self._clock.sleep(DENIED_WAITS_S[0])
+        elif verdict is not None and had_session:  # whatever the reason: first try to wake the session, then begin a new one
+            (self._expire if self._session.is_dormant else self._become_dormant)(str(verdict))
+        elif verdict is not None and verdict.end is not StreamEnd.SESSION_OVER:
+            raise self._refusal(failed) from None
+        else:
+            self._complain(failed)
+
+    async def _continue_with(self, found: Found, session: int) -> ClientStream:
+        """Resume the session, or replace it with a new one. Raises ClientError if neither is possible."""
+        if session and found.attached.session != session:
+            self._expire("the server no longer knows it")
+        try:
+            self._reattach(found)
+        except ClientError:
+            await found.stream.close()
+            raise
+        return found.stream
+
+    def _reattach(self, found: Found) -> None:
+        old, new = self._attachment, Attachment.parse(found.attached)
+        # A new cluster reuses the numbers of volumes. A process that resumes another's session has no settings to compare.
+        is_same = new.volume_id == old.volume_id and (new.settings.uuid == old.settings.uuid or not old.settings.store_url)
+        if not is_same or new.root != old.root:
+            what = "directory" if is_same else "volume"
+            raise ClientError(f"{self._url} is now another {what} than the mounted one. Unmount it, and mount it again.")
+        if self._denials >= DENIALS:
+            self._sender.error = None
+            self._events.reset.emit(EXPIRED)  # only now can open files be opened again
+        self._denials = 0
+        self._denied_backoff.reset()
+        self.reconnects += 1
+        self._complaint = ""
+        self._adopt(found, new)
+        self._session.resume(found.attach.open_inodes)
+        _log.info("the metadata service is back", url=str(self._url), session=self._session.id)
+        self._events.reset.emit(RECONNECTED)
+
+    def _adopt(self, found: Found, attachment: Attachment) -> None:
+        self._attachment = attachment
+        self._receiver.begin_lease(found)
+        self._sender.follow(attachment)
+        self._events.attached.emit(attachment)
+        self._session.accepted(found.attached)
+        self._dialer.learn(found.attached.addresses, found.attached.sessions)
+
+    # the end of a session
+
+    def _become_dormant(self, why: str) -> None:
+        _log.warning("the session has expired, and its locks with it", url=str(self._url), session=self._session.id, why=why)
+        self._session.expire(FsError(errno.EIO, f"the session with the metadata service has expired: {why}"))
+        self._backoff.reset()
+        self._events.reset.emit(DORMANT)
+
+    def _expire(self, why: str) -> None:
+        if self._needs_session:
+            raise ClientError(f"cannot resume the session with {self._url}: {why}. Use the mount's servers and identity")
+        _log.error("the session has ended and cannot be woken", url=str(self._url), session=self._session.id, why=why)
+        self._end_session(FsError(errno.EIO, f"the session with the metadata service has ended: {why}"), go_on=True)
+        self._events.reset.emit(EXPIRED)
+
+    def _give_up(self, why: str, number: int = errno.EIO) -> None:
+        """End the session, and fail all further requests."""
+        self._receiver.drop_lease()
+        self._sender.error = FsError(number, why)
+        self._end_session(self._sender.error)
+        self._events.reset.emit(EXPIRED)
+
+    def _end_session(self, error: FsError, *, go_on: bool = False) -> None:
+        self._session.end(error, go_on=go_on)
+        self._events.session_ended.emit(error)
+
+    # denied access, and other problems that somebody has to fix
+
+    def _denial(self, failed: NotFound) -> str:
+        """Why this client has no access; empty if the search has failed for another reason."""
+        if self._task is None and failed.end in (StreamEnd.DENIED, StreamEnd.INCOMPATIBLE):
+            return self._why(failed)
+        if failed.end is StreamEnd.NO_GRANT or (failed.end is StreamEnd.NO_DIRECTORY and self._attachment.terms.confined):
+            return str(failed.verdict)
+        return self._expired_certificate(failed)
+
+    def _denied(self, why: str) -> None:
+        if self._task is None:  # `resume` must not give up the session: the next process may have the right credentials
+            raise ClientError(f"cannot resume the session with {self._url}: {why}", exit_code=ExitCode.DENIED)
+        self._denials += 1
+        if self._denials >= DENIALS and why != self._complaint:
+            self._complaint = why
+            _log.error(
+                "access is denied; locks are lost, unsaved files are set aside, and programs get EACCES",
+                url=str(self._url),
+                why=why,
+            )
+        if self._denials == DENIALS:
+            self._give_up(why, errno.EACCES)
+            self._events.reset.emit(DENIED)
+
+    def _complain(self, failed: NotFound) -> None:
+        """Log what has to be fixed before a connection is possible: only when it changes, and not too often."""
+        if failed.end is StreamEnd.LOST:
+            _log.debug("no node accepts the session", url=str(self._url), why=str(failed))
+            return
+        why, now_s = self._why(failed), self._clock.time()
+        if why != self._complaint and now_s - self._complained_s >= COMPLAINT_S:
+            self._complaint, self._complained_s = why, now_s
+            _log.error("cannot reach the metadata servers; this needs to be fixed", url=str(self._url), why=why)
+
+    def _refusal(self, failed: NotFound) -> ClientError:
+        return refusal(self._url, failed.end, self._why(failed), has_credentials=self._dialer.access.tls is not None)
+
+    def _why(self, failed: NotFound) -> str:
+        """The nodes' errors, in an order that is the same for every attempt, and any certificate of ours that has expired."""
+        said = "; ".join(sorted({f"{address}: {ended}" for address, ended in failed.failures}))
+        expired = self._expired_certificate(failed)
+        return f"{said}. {expired}" if expired else said
+
+    def _expired_certificate(self, failed: NotFound) -> str:
+        tls = self._dialer.access.tls
+        return tls.files.expired() if tls is not None and failed.end is StreamEnd.DENIED else ""

@@ -1,0 +1,78 @@
+"""The events of a session, to which the other parts of a client subscribe.
+
+Listeners run on the event loop, and must not depend on each other's order. Only the parts of the MetaClient itself are sure
+to run first: its attachment and its leases are current when any other listener runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Generic, ParamSpec, TypeVar
+
+from keelfs.base.errors import FsError
+from keelfs.client.session.attachment import Attachment
+from keelfs.protos import meta_pb2 as pb
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+#: `reset`: the stream has ended, or the lease on the caches has lapsed. This may come several times.
+LOST: Final = "lost"
+#: `reset`: the session has expired, with its locks and open files. Its changes and written data are still good, because the
+#: client wakes it. If that fails, EXPIRED follows.
+DORMANT: Final = "dormant"
+#: `reset`: the session is over, and the server has released everything that it held open.
+EXPIRED: Final = "expired"
+#: `reset`, after EXPIRED: the server denies access. Every request fails at once, until the next reset.
+DENIED: Final = "denied"
+#: `reset`: a new stream has resumed or replaced the session. It has answered nothing yet.
+RECONNECTED: Final = "reconnected"
+
+
+class Event(Generic[P, R]):
+    """The listeners of one event. A listener may unsubscribe while it runs."""
+
+    __slots__ = ("_listeners",)
+
+    def __init__(self) -> None:
+        self._listeners: tuple[Callable[P, R], ...] = ()
+
+    def subscribe(self, listener: Callable[P, R]) -> None:
+        self._listeners = (*self._listeners, listener)
+
+    def unsubscribe(self, listener: Callable[P, R]) -> None:
+        self._listeners = tuple(one for one in self._listeners if one != listener)
+
+    def emit(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        for listener in self._listeners:
+            listener(*args, **kwargs)
+
+    def ask(self, *args: P.args, **kwargs: P.kwargs) -> list[R]:
+        """Like `emit`, and returns the listeners' results."""
+        return [listener(*args, **kwargs) for listener in self._listeners]
+
+
+class SessionEvents:
+    def __init__(self) -> None:
+        #: The leader has accepted an attach. The session's number is still the old one: 0 if the session is new.
+        self.attached: Event[[Attachment], None] = Event()
+        #: A new stream takes frames.
+        self.stream_started: Event[[], None] = Event()
+        #: Notifications may have been missed, so the caches must go. The argument is one of the reasons above.
+        self.reset: Event[[str], None] = Event()
+        #: The session is over, and its unanswered requests have failed with this error.
+        self.session_ended: Event[[FsError], None] = Event()
+
+        #: An invalidation, a recall, or news about locks and quotas. It comes before the answers of the same frame.
+        self.notification: Event[[pb.Notification], None] = Event()
+        #: The notifications of a frame again, after its answers.
+        self.frame_delivered: Event[[Sequence[pb.Notification]], None] = Event()
+        #: Objects wait to be deleted.
+        self.deletes_waiting: Event[[], None] = Event()
+        #: The members of the cache group have changed. The argument is a serialized GroupChange.
+        self.group_changed: Event[[bytes], None] = Event()
+
+        #: Asked before invalidations are acknowledged: what to wait for until they are in effect. None: they are.
+        self.in_effect: Event[[Sequence[pb.Notification]], Awaitable[None] | None] = Event()
+        #: Asked then, too: whether they concern an open file whose Open the service may not have yet.
+        self.holds_follow: Event[[Sequence[pb.Notification]], bool] = Event()

@@ -1,0 +1,238 @@
+"""Sends a session's requests: decides when the queued ones go out as a frame.
+
+- Neither requests nor frames need a task. `_pump` runs once per event loop iteration that has new requests, and sends all
+  queued requests as one frame.
+- After a frame, further requests are collected until something is answered, but at most for HOLD_BACK_S. So a single request
+  is sent at once, and many share the cost of a frame.
+- Changes that nobody waits for, and releases, wait a moment for a frame that can carry them.
+- Without a stream, requests wait in the Session. Only `Timeouts` end the waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from keelfs.base.clock import Clock, Timer
+from keelfs.base.errors import FsError
+from keelfs.client.session.attachment import Attachment
+from keelfs.client.session.cache_lease import lease_time
+from keelfs.client.session.session import NEVER, Session
+from keelfs.client.session.terms import Terms
+from keelfs.client.session.timeouts import Timeouts
+from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos import meta_pb2 as pb
+
+HOLD_BACK_S: Final = 0.002  # the longest that a request is held back while another frame is unanswered
+WRITE_BACK_S: Final = 0.025  # how long a change that nobody waits for stays here; large batches save the servers' CPU
+RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can carry it
+RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
+HEARTBEATS_PER_TTL: Final = 4
+
+
+class RequestSender:
+    """`error`: while it is set, every request fails with it at once. `final_frame`: a serialized ClientFrame, which becomes
+    part of the one that detaches."""
+
+    def __init__(self, session: Session, clock: Clock, timeouts: Timeouts) -> None:
+        self.error: FsError | None = None
+        self.final_frame = b""
+        self.is_detaching = False
+        self._session = session
+        self._clock = clock
+        self._timeouts = timeouts
+        self._loop = asyncio.get_running_loop()
+        self._stream: ClientStream | None = None
+        self._terms: Terms | None = None  # of a grant that restricts requests
+        self._pump_due = False
+        self._unanswered_frame = False  # nothing was answered since the last frame
+        self._urgent = False  # somebody waits for a request that is not sent yet
+        self._frame_due = False  # the next frame goes out even if it is empty
+        self._sent_since_heartbeat = False
+        self._detach_sent = False
+        self._release_tries = 0
+        self._heartbeat_s = 0.0
+        self._all_answered: asyncio.Future[None] | None = None
+        self._hold_back_timer: asyncio.TimerHandle | None = None
+        self._write_back_timer: asyncio.TimerHandle | None = None
+        self._release_timer: Timer | None = None
+        self._deadline_timer: Timer | None = None
+        self._heartbeat_timer: Timer | None = None
+
+    # requests. Their futures raise FsError.
+
+    def send(
+        self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None
+    ) -> asyncio.Future[pb.Response]:
+        """Send a request to the service, whatever the leases cover. `answer`: the future to complete, instead of a new one."""
+        return self.submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
+
+    def write_back(self, request: pb.Request) -> asyncio.Future[pb.Response]:
+        """Queue a change that nobody waits for. It leaves with the next frame, at `flush`, or after WRITE_BACK_S."""
+        return self.submit(request, True, None, deferred=True)
+
+    def flush(self) -> None:
+        """Send all changes now: somebody waits for them."""
+        if self._write_back_timer is not None:
+            self._write_back_timer.cancel()
+            self._write_back_timer = None
+            self._session.time_batch(lease_time())
+        self._urgent = True
+        self.wake()
+
+    def submit(
+        self,
+        request: pb.Request,
+        change: bool,
+        timeout_s: float | None,
+        *,
+        deferred: bool = False,
+        answer: asyncio.Future[pb.Response] | None = None,
+    ) -> asyncio.Future[pb.Response]:
+        """Queue a request, unless the grant's terms refuse it. `timeout_s`: None = no limit."""
+        error, terms = self.error, self._terms
+        if terms is not None and error is None and not request.at_ns:  # the server must learn of every change under a lease
+            if terms.squash:
+                terms.map_user(request, change=change)
+            error = terms.refusal(request, change=change)
+        if error is not None:
+            refused: asyncio.Future[pb.Response] = answer or self._loop.create_future()
+            refused.set_exception(type(error)(error.errno, error.detail))
+            return refused
+        deadline_s = NEVER if timeout_s is None else self._deadline(timeout_s)
+        asked_s = 0.0 if deferred or self._session.round_trips is None else lease_time()
+        future = self._session.submit(request, change=change, deadline_s=deadline_s, answer=answer, asked_s=asked_s)
+        if not deferred:
+            self._urgent = True
+            self.wake()
+        elif self._write_back_timer is None:
+            self._write_back_timer = self._loop.call_later(WRITE_BACK_S, self.flush)
+        return future
+
+    def release(self, ino: int) -> None:
+        """Drop a reference. After the last one the server is told, with the next frame or after RELEASE_WAIT_S."""
+        self._session.release(ino)
+        if self._release_timer is None and self._session.has_releases:
+            self._release_timer = self._clock.call_later(RELEASE_WAIT_S, self._send_releases)
+
+    # frames without requests
+
+    def tell(self, frame: pb.ClientFrame) -> None:
+        """Send a frame ahead of the queued requests. Does nothing without a stream."""
+        self.write(frame.SerializeToString())
+
+    def write(self, frame: bytes) -> None:
+        """The same for a serialized frame."""
+        # A frame after the detach would make the server end the stream and keep the session.
+        if self._stream is not None and not self._detach_sent:
+            self._stream.write(frame)
+
+    # streams
+
+    def start(self, stream: ClientStream) -> None:
+        self._stream = stream
+        self._unanswered_frame = self._frame_due = False
+        self.wake()
+
+    def stop(self) -> None:
+        self._stream = None
+
+    def follow(self, attachment: Attachment) -> None:
+        """Apply the grant's terms, and keep the session from expiring."""
+        self._terms = attachment.terms if attachment.terms.restricts else None
+        self._heartbeat_s = attachment.ttl_s / HEARTBEATS_PER_TTL
+        if self._heartbeat_timer is None:
+            self._heartbeat_timer = self._clock.call_later(self._heartbeat_s, self._heartbeat)
+
+    def answered(self) -> None:
+        """The session has taken responses."""
+        self._unanswered_frame = False
+        if self._hold_back_timer is not None:
+            self._hold_back_timer.cancel()
+            self._hold_back_timer = None
+        if self._urgent and self._session.wants_frame:
+            self.wake()
+        if self._all_answered is not None and not self._session.unanswered and not self._all_answered.done():
+            self._all_answered.set_result(None)
+
+    def all_answered(self) -> asyncio.Future[None]:
+        """Completes when responses have left no request unanswered."""
+        self._all_answered = self._loop.create_future()
+        return self._all_answered
+
+    def detach(self) -> None:
+        """End the session after the queued requests. The server then ends the stream."""
+        self.is_detaching = True
+        self.wake()
+
+    def close(self) -> None:
+        for timer in (self._heartbeat_timer, self._release_timer, self._deadline_timer):
+            if timer is not None:
+                timer.cancel()
+
+    def wake(self) -> None:
+        """Send what is queued, in the event loop's next iteration."""
+        if not self._pump_due:
+            self._pump_due = True
+            self._loop.call_soon(self._pump)
+
+    def _pump(self) -> None:
+        self._pump_due = False
+        stream, session = self._stream, self._session
+        if stream is None:
+            return
+        while stream.writable:
+            if self._unanswered_frame and session.wants_frame:  # a frame costs as much as several requests, on either side
+                if self._hold_back_timer is None:
+                    self._hold_back_timer = self._loop.call_later(HOLD_BACK_S, self._end_hold_back)
+                return
+            due, self._frame_due = self._frame_due, False
+            frame = session.next_frame(due=due)
+            if frame is None:
+                self._urgent = session.wants_frame  # more than may be in flight
+                if self.is_detaching and not self._detach_sent:
+                    self._detach_sent = True
+                    stream.write(session.detach_frame() + self.final_frame)
+                return
+            self._sent_since_heartbeat = True
+            self._unanswered_frame = session.unanswered > 0
+            stream.write(frame)
+
+    # timers
+
+    def _end_hold_back(self) -> None:
+        self._unanswered_frame, self._hold_back_timer = False, None
+        if self._urgent and self._session.wants_frame:
+            self.wake()
+
+    def _deadline(self, timeout_s: float) -> float:
+        if self._deadline_timer is None:
+            self._deadline_timer = self._clock.call_later(min(1.0, timeout_s / 2), self._pass_deadlines)
+        return self._clock.time() + timeout_s
+
+    def _pass_deadlines(self) -> None:
+        self._deadline_timer = None
+        self._session.pass_deadlines(self._clock.time())
+        if self._session.unanswered:
+            shortest = min(t for t in (self._timeouts.read_s, self._timeouts.change_s) if t is not None)
+            self._deadline_timer = self._clock.call_later(min(1.0, shortest / 2), self._pass_deadlines)
+
+    def _send_releases(self) -> None:
+        self._release_timer = None
+        if not self._session.has_releases:
+            self._release_tries = 0
+            return
+        self._release_tries += 1
+        if self._release_tries >= RELEASE_TRIES:
+            self._session.insist_on_releases()
+        self._frame_due = True
+        self.wake()
+        self._release_timer = self._clock.call_later(RELEASE_WAIT_S, self._send_releases)
+
+    def _heartbeat(self) -> None:
+        """Send a frame if none was sent since the last call. This also keeps the server's acked_seq up to date."""
+        if not self._sent_since_heartbeat:
+            self._frame_due = True
+            self.wake()
+        self._sent_since_heartbeat = False
+        self._heartbeat_timer = self._clock.call_later(self._heartbeat_s, self._heartbeat)
