@@ -1,1 +1,9 @@
-"""The FUSE front end: puts the client library (keelfs/client) behind the kernel."""
+"""The FUSE front end: puts the client library (keelfs/client) behind the kernel.
+
+Each row imports only from the rows below it:
+
+    mount.py                               assembles a mount, and serves it
+    passthrough/                           local copies of whole files, which the kernel reads by itself
+    takeover/, pyfuse3_driver.py           another process continues a live mount; the second driver
+    kernel/, storing_status.py             the default driver, on /dev/fuse; progress for `keelfs umount`
+"""

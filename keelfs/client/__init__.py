@@ -1,1 +1,20 @@
-"""The client library: a volume's files and their data, without the kernel. Mounts, the Python API and the gateways use it."""
+"""The client library: a volume's files and their data, without the kernel. Mounts, the Python API and the gateways use it.
+
+Each row imports only from the rows below it:
+
+    cache_member.py                      `keelfs cache`: a member of a cache group without a file system
+    assembly.py                          builds the parts, and shuts them down
+    squash.py, warmup/, statistics/      features that are added to a file system
+    filesystem.py, lease/                the file system; changes under exclusive leases
+    files/                               its operations: names, attributes, open files, locks, listings
+    data/, cache/                        reads and writes of file data; the caches of metadata
+    group/                               blocks from the caches of other clients
+    blocks/                              the caches of blocks, in memory and on disk
+    session/                             the session with the metadata service
+    operations.py                        the interface that FUSE drivers call
+    attr.py, volume_url.py               values
+
+A read goes from `FileIo.read` (files/file_io.py) to `Reader.read` (data/reader.py), which finds the blocks, and on to
+`BlockSource` (data/block_source.py). That tries memory and disk (blocks/), the cache group (group/), and then the store.
+A cached stat ends in `Attributes.getattr` (files/attributes.py), a cached lookup in `Namespace.lookup` (files/namespace.py).
+"""

@@ -13,8 +13,8 @@ from manual_threads import ManualClock, ManualThreads, pump, read
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.dirty import DirtyExtent, DirtyFile
-from keelfs.client.data.pack import PACK_EXTENTS_MAX, Pack
+from keelfs.client.data.dirty import DirtyFile
+from keelfs.client.data.dirty_extent import PACK_EXTENTS_MAX, DirtyExtent, Pack
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.object_store import ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES, INLINE_REACH

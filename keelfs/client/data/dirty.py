@@ -2,7 +2,7 @@
 
 Data is collected in dirty extents. Each is contiguous within one chunk, and the commit makes it an extent of the chunk. Usually
 its data is a slice of its own, divided into blocks from the extent's start. Small extents that are sealed together share a
-slice (pack.py).
+slice (dirty_extent.py).
 
 There are two layers on top of the committed data:
 
@@ -26,121 +26,18 @@ Blocks to be uploaded are added to `ready`, with their carrier: the extent, or i
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass, field
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Final
 
-from keelfs.client.data.pack import Pack, pack_groups
+from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, Pack, pack_groups
 from keelfs.objects.slices import CHUNK_BYTES, INLINE_REACH
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Iterable
 
-    from keelfs.base.errors import FsError
 
 _pos: Final = attrgetter("pos")
 _BEHIND_EXTENTS_MAX: Final = 64
-
-
-@dataclass(slots=True, eq=False, repr=False)
-class DirtyExtent:
-    """`use` bytes at `pos` of `chunk`, which are not committed yet."""
-
-    chunk: int
-    pos: int
-    block_bytes: int
-    appended: bool = False
-    use: int = 0
-    behind: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
-    blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded; a view: of a pack's payload
-    length: int = 0
-    frozen: int = 0  # bytes from the start that cannot change any more
-    gone: bool = False  # committed or discarded: nothing is left to do
-    pack: Pack | None = None
-    off: int = 0  # of the first byte in the carrier's slice
-    slice: int = 0  # 0: no number yet
-    unsure: bool = False  # the outcome of a commit is unknown: the objects may be needed
-    uploads: list[asyncio.Task[None]] = field(default_factory=list)
-    failed: list[int] = field(default_factory=list)  # blocks whose upload failed permanently; the next flush retries them
-    error: FsError | None = None
-    digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
-
-    def put(self, at: int, data: memoryview) -> int:
-        """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes the extent grew."""
-        before = self.length
-        size = self.block_bytes
-        while data:
-            number, start = divmod(at, size)
-            if number == len(self.blocks):
-                self.blocks.append(bytearray())
-            block = self.blocks[number]
-            assert type(block) is bytearray
-            part = data[: size - start]
-            inside = min(len(block) - start, len(part))
-            if inside > 0:
-                with memoryview(block) as view:
-                    view[start : start + inside] = part[:inside]
-            if inside < len(part):
-                block += part[inside:]
-            at += len(part)
-            data = data[len(part) :]
-        self.length = max(at, before)
-        return self.length - before
-
-    def shrink(self, length: int) -> int:
-        """Drop the bytes from `length` on, which must not be frozen. Returns how many."""
-        before = self.length
-        keep = -(-length // self.block_bytes)
-        del self.blocks[keep:]
-        if keep:
-            last = self.blocks[-1]
-            if type(last) is bytearray:
-                del last[length - (keep - 1) * self.block_bytes :]
-        self.length = length
-        return before - length
-
-    def held(self, number: int) -> int:
-        """Bytes of a block that are in memory."""
-        block = self.blocks[number]
-        return 0 if block is None else len(block)
-
-    def uploaded(self, number: int) -> None:
-        self.blocks[number] = None
-
-    @property
-    def carrier(self) -> Carrier:
-        """The object that is uploaded for this extent and has the slice number: the extent itself or its pack."""
-        return self if self.pack is None else self.pack
-
-    @property
-    def size(self) -> int:
-        """Size of the slice, if the extent is its own carrier."""
-        return self.length
-
-    @property
-    def is_durable(self) -> bool:
-        """For a sealed extent: whether nothing is left to upload."""
-        return self.is_inline or not any(self.blocks)
-
-    def __repr__(self) -> str:
-        return f"DirtyExtent({self.chunk}:{self.pos}+{self.use} slice={self.slice} frozen={self.frozen})"
-
-    @property
-    def end(self) -> int:
-        return self.pos + self.use
-
-    @property
-    def is_inline(self) -> bool:
-        """For a sealed extent: whether the commit carries its data."""
-        return not self.frozen
-
-    def contents(self) -> bytes:
-        """For an inline extent: the bytes to commit."""
-        return b"".join(block for block in self.blocks if block is not None)[: self.use]
-
-
-Carrier = DirtyExtent | Pack
 
 
 class DirtyFile:

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.data.block_source import BlockSource
     from keelfs.client.data.chunk_maps import ChunkMaps
-    from keelfs.client.data.dirty import DirtyExtent, DirtyFile
+    from keelfs.client.data.dirty import DirtyFile
+    from keelfs.client.data.dirty_extent import DirtyExtent
     from keelfs.client.data.readahead import Stream
     from keelfs.objects.slices import Extent
 

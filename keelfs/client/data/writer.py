@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from keelfs.client.attr import Attr
     from keelfs.client.blocks.memory import WriteBudget
     from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.dirty import Carrier, DirtyExtent
+    from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
     from keelfs.client.data.uploader import Uploader
     from keelfs.client.session.slice_service import MetaSliceService
 

@@ -1,1 +1,1 @@
-"""The operations of the file system: names, attributes, open files, locks."""
+"""The operations of the file system: names, attributes, open files, locks and listings. They share one MetadataCache."""

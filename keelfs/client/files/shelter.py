@@ -17,7 +17,7 @@ import tempfile
 from collections import deque
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from keelfs.client.cache.dir_cache import DirCache
     from keelfs.client.data.data_path import StoreDataPath
-    from keelfs.client.files.file_io import FileIo
     from keelfs.client.files.open_files import OpenFile
     from keelfs.client.session.meta_client import MetaClient
 
@@ -57,11 +56,18 @@ class SetAside(NamedTuple):
     place: str
 
 
+class OpenFiles(Protocol):
+    """FileIo (file_io.py), as a replay of refused changes uses it."""
+
+    def suspend(self, ino: int) -> OpenFile | None: ...
+    def resume(self, file: OpenFile) -> None: ...
+
+
 class Shelter:
     """For one client. `top`: its mountpoint or URL. `listing`: a file that gets a line for each file, for `keelfs umount`."""
 
     def __init__(
-        self, meta: MetaClient, data: StoreDataPath, files: FileIo, dirs: DirCache, top: str, listing: Path | None = None
+        self, meta: MetaClient, data: StoreDataPath, files: OpenFiles, dirs: DirCache, top: str, listing: Path | None = None
     ) -> None:
         self.meta = meta
         self.files = files

@@ -1,1 +1,1 @@
-"""Directories that this mount holds exclusively: it carries out changes itself and sends them behind."""
+"""Exclusive leases on directories: the client applies changes locally, and writes them back. Start with router.py."""

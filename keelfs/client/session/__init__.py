@@ -1,1 +1,1 @@
-"""The client's session with the metadata service: connections, requests, answers."""
+"""The session with the metadata service: requests, answers and reconnecting. It knows no files. Start with meta_client.py."""

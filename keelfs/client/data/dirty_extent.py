@@ -1,0 +1,181 @@
+"""Dirty extents (dirty.py), and packs: small dirty extents of one chunk that share a slice, so that many scattered small
+writes need one object, not one each.
+
+A pack is created when its extents are sealed. Their bytes are joined into one payload, which is the slice's only block. Each
+extent keeps a view of its part.
+
+Rules
+ - The extents of a pack lie in one chunk, are disjoint and adjacent in the list of sealed extents. One request commits them
+   all: between two requests, the metadata service might see all of the pack's data overwritten and have its object deleted.
+ - A pack lives as long as any of its extents. The bytes of a truncated extent stay in the object, unused.
+ - A pack is uploaded, fails and is retried as a whole.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Iterable, Iterator
+
+    from keelfs.base.errors import FsError
+
+#: Less than the limit of one commit.
+PACK_EXTENTS_MAX: Final = 900
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class DirtyExtent:
+    """`use` bytes at `pos` of `chunk`, which are not committed yet."""
+
+    chunk: int
+    pos: int
+    block_bytes: int
+    appended: bool = False
+    use: int = 0
+    behind: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
+    blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded; a view: of a pack's payload
+    length: int = 0
+    frozen: int = 0  # bytes from the start that cannot change any more
+    gone: bool = False  # committed or discarded: nothing is left to do
+    pack: Pack | None = None
+    off: int = 0  # of the first byte in the carrier's slice
+    slice: int = 0  # 0: no number yet
+    unsure: bool = False  # the outcome of a commit is unknown: the objects may be needed
+    uploads: list[asyncio.Task[None]] = field(default_factory=list)
+    failed: list[int] = field(default_factory=list)  # blocks whose upload failed permanently; the next flush retries them
+    error: FsError | None = None
+    digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
+
+    def put(self, at: int, data: memoryview) -> int:
+        """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes the extent grew."""
+        before = self.length
+        size = self.block_bytes
+        while data:
+            number, start = divmod(at, size)
+            if number == len(self.blocks):
+                self.blocks.append(bytearray())
+            block = self.blocks[number]
+            assert type(block) is bytearray
+            part = data[: size - start]
+            inside = min(len(block) - start, len(part))
+            if inside > 0:
+                with memoryview(block) as view:
+                    view[start : start + inside] = part[:inside]
+            if inside < len(part):
+                block += part[inside:]
+            at += len(part)
+            data = data[len(part) :]
+        self.length = max(at, before)
+        return self.length - before
+
+    def shrink(self, length: int) -> int:
+        """Drop the bytes from `length` on, which must not be frozen. Returns how many."""
+        before = self.length
+        keep = -(-length // self.block_bytes)
+        del self.blocks[keep:]
+        if keep:
+            last = self.blocks[-1]
+            if type(last) is bytearray:
+                del last[length - (keep - 1) * self.block_bytes :]
+        self.length = length
+        return before - length
+
+    def held(self, number: int) -> int:
+        """Bytes of a block that are in memory."""
+        block = self.blocks[number]
+        return 0 if block is None else len(block)
+
+    def uploaded(self, number: int) -> None:
+        self.blocks[number] = None
+
+    @property
+    def carrier(self) -> Carrier:
+        """The object that is uploaded for this extent and has the slice number: the extent itself or its pack."""
+        return self if self.pack is None else self.pack
+
+    @property
+    def size(self) -> int:
+        """Size of the slice, if the extent is its own carrier."""
+        return self.length
+
+    @property
+    def is_durable(self) -> bool:
+        """For a sealed extent: whether nothing is left to upload."""
+        return self.is_inline or not any(self.blocks)
+
+    def __repr__(self) -> str:
+        return f"DirtyExtent({self.chunk}:{self.pos}+{self.use} slice={self.slice} frozen={self.frozen})"
+
+    @property
+    def end(self) -> int:
+        return self.pos + self.use
+
+    @property
+    def is_inline(self) -> bool:
+        """For a sealed extent: whether the commit carries its data."""
+        return not self.frozen
+
+    def contents(self) -> bytes:
+        """For an inline extent: the bytes to commit."""
+        return b"".join(block for block in self.blocks if block is not None)[: self.use]
+
+
+class Pack:
+    """See the module docstring. For uploads it has the same interface as a DirtyExtent."""
+
+    __slots__ = ("blocks", "digests", "error", "extents", "failed", "size", "slice", "unsure", "uploads")
+
+    def __init__(self, extents: list[DirtyExtent]) -> None:
+        """Pack at least two extents. Their data must not change any more, and each must fit into one block."""
+        payload = b"".join(block for extent in extents for block in extent.blocks if block is not None)
+        self.extents = extents
+        self.blocks: list[bytes | None] = [payload]
+        self.size = len(payload)
+        self.slice = 0  # 0: no number yet
+        self.unsure = False  # the outcome of a commit is unknown: the objects may be needed
+        self.uploads: list[asyncio.Task[None]] = []
+        self.failed: list[int] = []
+        self.error: FsError | None = None
+        self.digests: dict[int, bytes] = {}
+        view = memoryview(payload)
+        at = 0
+        for extent in extents:
+            extent.pack, extent.off, extent.frozen = self, at, extent.length
+            extent.blocks[0] = view[at : at + extent.length]
+            at += extent.length
+
+    @property
+    def gone(self) -> bool:
+        return all(extent.gone for extent in self.extents)
+
+    def held(self, number: int) -> int:
+        """Bytes of block `number`, always 0, that are in memory."""
+        return 0 if self.blocks[number] is None else self.size
+
+    def uploaded(self, number: int) -> None:
+        self.blocks[number] = None
+        for extent in self.extents:
+            extent.blocks[0] = None
+
+    def __repr__(self) -> str:
+        return f"Pack({len(self.extents)} extents, {self.size} bytes, slice={self.slice})"
+
+
+Carrier = DirtyExtent | Pack
+
+
+def pack_groups(extents: Iterable[DirtyExtent], block_bytes: int) -> Iterator[list[DirtyExtent]]:
+    """Divide the extents, in order, into groups that fit into one pack."""
+    group: list[DirtyExtent] = []
+    size = 0
+    for extent in extents:
+        if group and (len(group) == PACK_EXTENTS_MAX or size + extent.length > block_bytes):
+            yield group
+            group, size = [], 0
+        group.append(extent)
+        size += extent.length
+    if group:
+        yield group
