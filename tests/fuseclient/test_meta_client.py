@@ -241,8 +241,7 @@ async def test_releases_get_through_under_openings_without_end(
 async def test_notifications_are_delivered_before_the_answers_of_their_frame(service: FakeMeta, client: MetaClient) -> None:
     seen: list[str] = []
     client.events.notification.subscribe(lambda n: seen.append(f"{n.WhichOneof('what')} {future.done()}"))
-    woken: list[bool] = []
-    client.on_deletes_waiting = lambda: woken.append(True)
+    client.events.deletes_waiting.subscribe(lambda: seen.append(f"deletes_waiting {future.done()}"))
     service.answer = silent
     future = client.read(getattr_of())
     await until(lambda: service.live.requests)
@@ -256,7 +255,6 @@ async def test_notifications_are_delivered_before_the_answers_of_their_frame(ser
     )
     await future
     assert seen == ["inval_inode False", "inval_entry False", "deletes_waiting False"]
-    assert woken == [True]
 
 
 # --- loss ---
@@ -467,7 +465,7 @@ async def test_a_notice_that_crosses_the_goodbye_is_not_acknowledged(
 ) -> None:
     """The server refused the frame after `detach`, and the session stayed until it expired."""
     client, heard = await connected(service, clock), []
-    client.in_effect = heard.append
+    client.events.in_effect.subscribe(heard.append)
     end = service.live.end
     monkeypatch.setattr(service.live, "end", lambda code: service.live.write(pb.ServerFrame(notice=1)))
     closing = asyncio.create_task(client.close())

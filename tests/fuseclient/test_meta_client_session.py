@@ -374,6 +374,27 @@ async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> Non
     acknowledger.close()
 
 
+@pytest.mark.parametrize("stream_ends", [False, True])
+async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_stream_is_alive(stream_ends: bool) -> None:
+    heard: list[bytes] = []
+    events, waits = SessionEvents(), [asyncio.Future[None](), asyncio.Future[None]()]
+    for wait in (*waits, None):
+        events.in_effect.subscribe(lambda notifications, wait=wait: wait)
+    acknowledger = Acknowledger(heard.append, events)
+    acknowledger.take(pb.ServerFrame(notice=1))
+    waits[0].set_result(None)
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert not heard
+    if stream_ends:
+        acknowledger.close()
+    else:
+        waits[1].set_result(None)
+    for _ in range(10):
+        await asyncio.sleep(0)
+    assert len(heard) == (not stream_ends)
+
+
 def test_the_places_of_a_slice_are_not_divided() -> None:
     lone = [NewSlice(0, n, n + 1, 1, 0, 1, b"") for n in range(COMMIT_SLICES_MAX - 10)]
     shared = [NewSlice(0, 5000 + n, 9999, 20, n, 1, b"") for n in range(20)]
