@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from dataclasses import replace
 
 import pytest
 from local_meta import ROOT, LocalMeta
@@ -124,7 +125,7 @@ async def test_a_full_batch_goes_at_once(fs: FileSystem, meta: LocalMeta) -> Non
 
 
 async def test_an_open_on_trust(meta: LocalMeta) -> None:
-    meta.cached_opens = True
+    meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
 
@@ -154,7 +155,7 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
 
 
 async def test_only_opens_on_trust_that_last_are_held(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
-    meta.cached_opens = True
+    meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0.001, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
@@ -180,7 +181,7 @@ async def test_a_file_whose_pages_are_kept_is_opened_without_its_map(meta: Local
 
 
 async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
-    meta.cached_opens = True
+    meta.attachment = replace(meta.attachment, cached_opens=True)
     fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
