@@ -137,6 +137,7 @@ nav:
           - internals/state-images.md
           - internals/objects.md
           - internals/dump-format.md
+          - internals/format-versions.md
       - Tests:
           - internals/testing.md
           - internals/simulator.md
