@@ -53,7 +53,7 @@ def test_a_project_may_have_modules_with_the_names_of_our_folders(installed: Pat
     )
     env = os.environ | {"PYTHONPATH": str(installed)}
     printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=env, text=True)
-    assert printed.split() == [f"{installed}/keelfs/raft/cluster.py", "keelfs/protos/meta.proto"]
+    assert printed.split() == [f"{installed}/keelfs/raft/cluster/__init__.py", "keelfs/protos/meta.proto"]
 
 
 def without_extras(directory: Path, *words: str) -> subprocess.CompletedProcess[str]:

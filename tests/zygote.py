@@ -36,7 +36,7 @@ _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
 _ON_DEMAND: Final = (
     *(
-        "keelfs.raft.cluster",
+        "keelfs.raft.cluster.replicator",
         "keelfs.admin.volume",
         "keelfs.admin.fsck",
         "keelfs.admin.backup",

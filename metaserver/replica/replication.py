@@ -68,7 +68,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
 
 
 def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> Replication:
-    from keelfs.raft.cluster import ClusterOptions, ClusterReplicator  # not needed on a single node
+    from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator  # not needed on a single node
     from keelfs.raft.log.raft_log import RaftLogOptions
     from keelfs.raft.log.wal import WalOptions
 

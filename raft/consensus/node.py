@@ -122,7 +122,7 @@ class RaftNode(Replication):
         self._handed_total = 0
         super().__init__(name, raft_log, send, clock, rng, timing or Timing(), events, applied_index, flow or Flow())
 
-    # -- inputs --------------------------------------------------------------------------------------------------------------
+    # -- inputs ----------------------------------------------------------------------------------------------------------------
 
     def receive(self, sender: str, message: Message) -> None:
         """Handle a message of a peer whose identity was checked (peer_transport.py)."""
@@ -368,7 +368,7 @@ class RaftNode(Replication):
         self.stopped = error
         self.events.halted(error)
 
-    # -- leading -------------------------------------------------------------------------------------------------------------
+    # -- leading ---------------------------------------------------------------------------------------------------------------
 
     def _refusal(self) -> ReplicationError | None:
         """Why this node cannot log anything now, or None."""
@@ -451,7 +451,7 @@ class RaftNode(Replication):
         if peer.match == self.raft_log.last_index and peer.has_applied(self._transfer_state):
             self._transfer_told = self.send(to, TimeoutNow(self.term))
 
-    # -- reads ---------------------------------------------------------------------------------------------------------------
+    # -- reads -----------------------------------------------------------------------------------------------------------------
 
     def _confirm_reads(self) -> None:
         rounds = sorted(
@@ -509,7 +509,7 @@ class RaftNode(Replication):
         for number in [n for n, each in self._asked.items() if each.until <= now or self.leader not in (each.leader, None)]:
             self.events.rejected(self._asked.pop(number).token, self.not_leader())
 
-    # -- handing over --------------------------------------------------------------------------------------------------------
+    # -- handing over ----------------------------------------------------------------------------------------------------------
 
     def _hand_over(self) -> None:
         """Hand over committed entries that are durable here, in order, within the limit for unapplied entries."""
@@ -540,7 +540,7 @@ class RaftNode(Replication):
             point, digest = self.agreement.newest
             self.send(self.leader, AppendReply(answer.term, answer.success, answer.match, answer.round, point, digest))
 
-    # -- agreement -----------------------------------------------------------------------------------------------------------
+    # -- agreement -------------------------------------------------------------------------------------------------------------
 
     def _compare(self, sender: str, message: AppendReply) -> None:
         if not 0 < message.point <= self.commit_index:
@@ -579,7 +579,7 @@ class RaftNode(Replication):
         if self.name in wrong:
             self._stop(_state_wrong(index))
 
-    # -- images: the leader's side ----------------------------------------------------------------------------------------
+    # -- images: the leader's side ---------------------------------------------------------------------------------------------
 
     def _offer_image(self, name: str, peer: Progress, now: float) -> None:
         if now < self._offer_at.get(name, now) or now - peer.heard_at > self.timing.stalled_s:
@@ -621,7 +621,7 @@ class RaftNode(Replication):
         peer.catch_up = CatchUp(newest.index, now, is_waiting=message.offset + len(data) >= newest.size)
         self.send(sender, ImagePiece(self.term, newest.index, newest.term, message.offset, data))
 
-    # -- images: the follower's side --------------------------------------------------------------------------------------
+    # -- images: the follower's side -------------------------------------------------------------------------------------------
 
     def _on_image_offer(self, sender: str, message: ImageOffer) -> None:
         if message.term < self.term or self._installing:

@@ -13,7 +13,7 @@ from typing import Any
 
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.raft import membership as members
-from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
 from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 from keelfs.raft.log.disk import RealDisk

@@ -18,7 +18,7 @@ import pytest
 from cluster_in_process import TIMING, Cluster, Node
 
 from keelfs.raft import membership as members
-from keelfs.raft.cluster import ClusterReplicator
+from keelfs.raft.cluster.replicator import ClusterReplicator
 from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, Stopped
 from keelfs.raft.image.file import ImageReader
@@ -54,8 +54,8 @@ async def test_a_silent_prompt_follower_is_replaced_without_a_heartbeat(cluster:
     node.timing = Timing(heartbeat_s=600, election_min_s=1800, election_max_s=3600)
     for each in cluster.nodes.values():
         each.up.abstain()
-    assert leader._timer is not None
-    leader._timer.cancel()  # only the batch's timer is left
+    assert leader._driver._timer is not None
+    leader._driver._timer.cancel()  # only the batch's timer is left
     node.batching.close(time.monotonic() + 600, node.raft_log.last_index, node.round, node.commit_index)
     assert await asyncio.wait_for(leader.propose(b"second"), 60) == 2
     assert node.batching.prompt != [silent]
@@ -281,10 +281,10 @@ async def test_a_node_that_was_stopped_during_a_sync_does_nothing_more(tmp_path:
     leader._node.tick = counted  # type: ignore[method-assign]
     hold = _held_sync(leader)
     call = leader.propose(b"late")
-    await until(lambda: leader.busy and leader._inputs, "the timer has fired during a sync")
-    leader._fail_all("no time is left")
+    await until(lambda: leader.busy and leader._driver._inputs, "the timer has fired during a sync")
+    leader._events.abort("no time is left")
     stopping = asyncio.create_task(cluster.stop())
-    await until(lambda: leader._closed, "the stop to begin")
+    await until(lambda: leader._driver._closed, "the stop to begin")
     hold.set()
     await stopping
     assert isinstance(call.exception(), Stopped)
@@ -336,7 +336,7 @@ async def test_when_a_leader_fails_its_calls_are_answered_before_its_owner_is_to
     calls = [leader.propose(b"%d" % number) for number in range(3)]
     answered: list[bool] = []
     leader.on_leading = lambda _: answered.extend(call.done() for call in calls)
-    leader.broken(Stopped("a defect"))
+    leader._events.fail(Stopped("a defect"))
     assert answered == [True, True, True]
     assert {type(call.exception()) for call in calls} == {Stopped}
 
@@ -399,8 +399,8 @@ async def slow_disk(tmp_path: Path) -> AsyncIterator[tuple[Node, threading.Event
 
 async def test_a_proposal_made_during_a_sync_is_in_the_next_one(slow_disk: tuple[Node, threading.Event]) -> None:
     node, ready = slow_disk
-    assert node.up._timer is not None
-    node.up._timer.cancel()  # the next heartbeat would take it along
+    assert node.up._driver._timer is not None
+    node.up._driver._timer.cancel()  # the next heartbeat would take it along
     first = node.up.propose(b"first")
     await until(lambda: node.up.busy, "a sync runs")
     second = node.up.propose(b"second")
@@ -414,7 +414,7 @@ async def test_an_image_cancelled_during_a_sync_does_not_stop_the_node(slow_disk
     first = node.up.propose(b"first")
     await until(lambda: node.up.busy, "a sync runs")
     saving = asyncio.create_task(node.up.save_image())
-    await until(lambda: node.up._inputs, "the image to wait for the sync")
+    await until(lambda: node.up._driver._inputs, "the image to wait for the sync")
     saving.cancel()
     await asyncio.wait([saving])
     ready.set()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keelfs.raft.api import Replicator, StateMachine
-from keelfs.raft.cluster import ClusterOptions, ClusterReplicator
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
 from keelfs.raft.errors import NotLeader, Refused, Stopped
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.disk import RealDisk

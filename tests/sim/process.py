@@ -1,6 +1,6 @@
 """One life of a simulated node, with the real RaftNode and the real RaftLog in it.
 
-Around the node it does what raft/cluster.py does, in simulated events instead of threads: inputs wait in an inbox and are
+Around the node it does what raft/cluster/ does, in simulated events instead of threads: inputs wait in an inbox and are
 followed by one flush; committed entries are applied some time later; state images are made and installed in the background; the
 log is trimmed to what the state holds durably. An event that meets a PowerLoss of the disk is the end of the process.
 

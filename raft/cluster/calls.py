@@ -1,0 +1,81 @@
+"""The calls that wait for an answer. Each gets exactly one: its result, or an error that says what is known about it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import itertools
+
+from keelfs.raft.answers import Done
+from keelfs.raft.errors import Stopped
+
+
+class Call:
+    """The token that the node returns with its answer. `done` gets the result or an error; `size` is in bytes."""
+
+    __slots__ = ("done", "hint", "size")
+
+    def __init__(self, done: Done, hint: object | None, size: int) -> None:
+        self.done = done
+        self.hint = hint
+        self.size = size
+
+
+class Calls:
+    def __init__(self) -> None:
+        #: Why new calls are refused, or None.
+        self.stopped: str | None = "the replicator was not started"
+        self.open: set[Call] = set()
+        self.open_bytes = 0
+        self._reads: list[tuple[int, int, Call]] = []  # a heap, by the index that each read waits for
+        self._order = itertools.count()
+        self._drained: asyncio.Event | None = None
+
+    def require_running(self) -> None:
+        """Raises Stopped."""
+        if self.stopped is not None:
+            raise Stopped(self.stopped)
+
+    def add(self, done: Done, hint: object | None = None, size: int = 0) -> Call:
+        call = Call(done, hint, size)
+        self.open.add(call)
+        self.open_bytes += size
+        return call
+
+    def answer(self, token: object, outcome: object) -> None:
+        """Does nothing for a call that `fail_all` has answered: the node may still return its token."""
+        assert isinstance(token, Call)
+        if token in self.open:
+            self.open.discard(token)
+            self.open_bytes -= token.size
+            token.done(outcome)
+            if self._drained is not None and not self.open:
+                self._drained.set()
+
+    def hold_read(self, token: object, index: int) -> None:
+        """Answer a read when the state has reached `index`."""
+        assert isinstance(token, Call)
+        heapq.heappush(self._reads, (index, next(self._order), token))
+
+    def serve_reads(self, applied: int) -> None:
+        """The state has reached the index `applied`."""
+        reads = self._reads
+        while reads and reads[0][0] <= applied:
+            self.answer(heapq.heappop(reads)[2], applied)
+
+    async def drain(self, reason: str, timeout_s: float) -> None:
+        """Refuse new calls, and wait until the open ones are answered or the time is up."""
+        self.stopped = self.stopped or reason
+        if self.open:
+            self._drained = asyncio.Event()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._drained.wait()
+
+    def fail_all(self, reason: str) -> None:
+        """Answer all open and all later calls with Stopped."""
+        self.stopped = reason
+        for call in list(self.open):
+            self.answer(call, Stopped(reason))
+        self._reads.clear()

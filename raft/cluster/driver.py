@@ -1,0 +1,244 @@
+"""Decides when the node runs: its inputs, flushes, syncs and timers, and the handlers of its events.
+
+Rules:
+- Inputs for the node wait while a sync runs in its thread. After each input, one flush follows for all inputs of this turn of
+  the loop. Messages are flushed as soon as their socket is drained, which saves a turn.
+- The node must not be called while it reports events. So events are queued, and handled in their order after each flush.
+  A long backlog of them pauses at intervals, so that heartbeats are answered meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVarTuple
+
+from keelfs.base.log import get_logger
+from keelfs.raft.api import StateMachine
+from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.errors import ReplicationError, Stopped
+from keelfs.raft.log.syncer import Syncer
+
+log = get_logger(__name__)
+Ts = TypeVarTuple("Ts")
+
+_OVERLOAD_LOOK_S: Final = 0.02
+_READERS_S: Final = 0.1  # for how long after a read more reads are expected
+_TIMER_MIN_S: Final = 0.001  # uvloop rounds to milliseconds: a shorter timer would spin
+_APPLY_S: Final = 0.001  # how long a backlog of events is handled before the loop serves others
+
+
+class NodeDriver:
+    #: Set by the owner before any input. The node is made last, because its transport and its events need the driver.
+    node: RaftNode
+
+    def __init__(
+        self,
+        state: StateMachine,
+        calls: Calls,
+        syncer: Syncer,
+        *,
+        batch_bytes_max: int,
+        on_tick: Callable[[], None],
+        on_ready: Callable[[], None],
+    ) -> None:
+        """`on_tick` is called after each tick of the node, while no sync runs. `on_ready`: see api.Replicator."""
+        #: Handlers of the node's events that have not run yet.
+        self.events: deque[Callable[[], None]] = deque()
+        #: Applied entries that the node has not heard of yet: index and digest.
+        self.applied: deque[tuple[int, bytes]] = deque()
+        self._state = state
+        self._calls = calls
+        self._syncer = syncer
+        self._batch_bytes_max = batch_bytes_max
+        self._on_tick = on_tick
+        self._on_ready = on_ready
+        self._loop = asyncio.get_running_loop()
+        self._closed = False
+        self._proposals: deque[tuple[bytes, Call]] = deque()
+        self._inputs: deque[Callable[[], None]] = deque()  # wait for the end of a sync
+        self._handling = False
+        self._flush_due = False  # there was an input or a proposal since the last flush began
+        self._flush_scheduled = False
+        self._relief: asyncio.TimerHandle | None = None  # looks again whether the state machine is overloaded
+        self._timer: asyncio.TimerHandle | None = None
+        self._batch_timer: asyncio.TimerHandle | None = None  # flushes what the node holds back
+        self._batch_at = math.inf  # when it fires
+        self._read_at = -math.inf
+
+    def close(self) -> None:
+        """Neither tick nor flush the node any more."""
+        self._closed = True
+        for timer in (self._timer, self._batch_timer):
+            if timer is not None:
+                timer.cancel()
+
+    # -- inputs ----------------------------------------------------------------------------------------------------------------
+
+    def propose(self, payload: bytes, call: Call) -> None:
+        self._proposals.append((payload, call))
+        self._flush_soon()
+
+    def read(self, call: Call) -> None:
+        """Start to confirm a read at once."""
+        self._read_at = time.monotonic()
+        self.call(self.node.read, call)
+        self.flush()
+
+    def input(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
+        """Call the node. A flush follows, which all inputs of this turn share."""
+        self.call(step, *arguments)
+        self._flush_soon()
+
+    def call(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
+        """Call the node, at once or after the sync that is running. The caller sees to the flush."""
+        if self._syncer.busy:
+            self._inputs.append(partial(step, *arguments))
+        else:
+            self._contained(step, *arguments)
+            self._flush_due = True
+
+    def tick(self) -> None:
+        """Tick the node now, and from then on whenever it asks for it."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if not self._closed:
+            self.input(self._tick)
+
+    def _tick(self) -> None:
+        delay = self.node.tick()
+        self._on_tick()
+        self._timer = self._loop.call_later(delay, self.tick)
+
+    def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
+        """Run a step. An unexpected exception is a bug that may leave the node half changed, so the node stops sending."""
+        try:
+            step(*arguments)
+        except Exception as error:
+            self._bug(error)
+
+    def _bug(self, error: Exception) -> None:
+        log.error("a defect stops the node", exc_info=error)
+        self.node.halt(Stopped(f"the node failed: {error!r}"))
+
+    # -- flushes ---------------------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Let the node send, sync its log and commit, then handle its events."""
+        if self._closed or self._syncer.busy:
+            return  # the end of a sync flushes again
+        self._flush_due = False
+        self._contained(self._begin_flush)
+        if self.node.needs_sync:
+            # A follower, or a leader with a lone writer, has nothing to do during the sync, so it may block the loop.
+            idle = len(self._calls.open) <= 1 and time.monotonic() - self._read_at > _READERS_S
+            self._syncer.run(self._sync, self.node.raft_log.unsynced_bytes, self._synced, idle=idle)
+        else:
+            self._synced(None)
+
+    def flush_if_due(self) -> None:
+        if self._flush_due:
+            self.flush()
+
+    def _flush_soon(self) -> None:
+        self._flush_due = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        self._flush_scheduled = False
+        self.flush_if_due()
+
+    def _watch_batch(self) -> None:
+        """Have a timer fire when the node's batch is due, or sooner: moving it for every entry would cost more."""
+        delay = max(self.node.flush_in(), _TIMER_MIN_S)
+        at = time.monotonic() + delay
+        if at + _TIMER_MIN_S < self._batch_at:
+            if self._batch_timer is not None:
+                self._batch_timer.cancel()
+            self._batch_at, self._batch_timer = at, self._loop.call_later(delay, self._on_batch_timer)
+
+    def _on_batch_timer(self) -> None:
+        self._batch_at, self._batch_timer = math.inf, None
+        if self._syncer.busy or self.node.flush_in() <= 0:
+            self._flush_soon()
+        else:
+            self._watch_batch()
+
+    def _begin_flush(self) -> None:
+        self._report_applied()
+        self._take_proposals()
+        self.node.begin_flush()
+
+    def _take_proposals(self) -> None:
+        """Take as many proposals as fit into one sync. Messages and heartbeats are handled between syncs."""
+        proposals, size = self._proposals, 0
+        while proposals and size < self._batch_bytes_max:
+            payload, call = proposals.popleft()
+            size += len(payload)
+            self.node.propose(payload, call)
+        if proposals:
+            self._flush_soon()
+
+    def _report_applied(self) -> None:
+        """Tell the node what was applied. While the state machine is overloaded this waits, because the node hands over only a
+        bounded amount beyond the last report."""
+        applied = self.applied
+        if applied and self._state.overloaded:
+            if self._relief is None or self._relief.when() <= self._loop.time():
+                self._relief = self._loop.call_later(_OVERLOAD_LOOK_S, self._flush_soon)
+            return
+        while applied:
+            self.node.applied(*applied.popleft())
+
+    def _sync(self) -> None:
+        if (error := self.node.sync()) is not None:
+            raise error
+
+    def _synced(self, failure: Exception | None) -> None:
+        """The log is durable, or not: finish the flush, then handle what has waited for it."""
+        if failure is None or isinstance(failure, ReplicationError):
+            self._contained(self.node.end_flush, failure)
+            self._watch_batch()
+        else:
+            self._bug(failure)
+        if self._inputs:
+            inputs, self._inputs = self._inputs, deque()
+            for step in inputs:
+                self._contained(step)
+            self._flush_due = True
+        if self._flush_due:
+            self._flush_soon()  # also for proposals that came during the sync
+        if self._syncer.in_thread:
+            self._on_ready()
+        self._handle_events()
+
+    # -- events ----------------------------------------------------------------------------------------------------------------
+
+    def _handle_events(self) -> None:
+        """Handle the queued events. Handlers may call the replicator, which may add more."""
+        if self.events and not self._handling:
+            self._handling = True
+            self._handle_some()
+
+    def _handle_some(self) -> None:
+        """Handle events for a moment. The rest of a backlog has one turn after the other, however many steps add to it."""
+        events, until = self.events, time.monotonic() + _APPLY_S
+        try:
+            while events:
+                events.popleft()()
+                if time.monotonic() > until:
+                    break
+        finally:
+            self._handling = bool(events)
+            if events:
+                self._loop.call_soon(self._handle_some)
+        self._calls.serve_reads(self._state.index_applied)
+        if self.applied and self.node.commit_index > self.node.handed_index and not self._state.overloaded:
+            self._flush_soon()  # the node waits for the report

@@ -1,0 +1,151 @@
+"""Handles the node's events: applies committed entries, answers calls, and follows the node's role and membership.
+
+Rules:
+- An event only queues its handler, which the driver runs later. So the role and the membership here are those of the last
+  handled event: they match the state, while the node may be ahead.
+- `on_leading(True)` is called when this node has applied the first entry of its own term: the state then holds everything
+  acknowledged before. `on_leading(False)` is called after all calls of that leadership have been answered.
+- After a failure nothing is applied any more, and all open and all later calls get Stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from keelfs.base.log import get_logger
+from keelfs.raft.api import UNFINISHED, StateMachine
+from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.cluster.driver import NodeDriver
+from keelfs.raft.errors import ReplicationError, StateWrong, Stopped
+from keelfs.raft.log.record import DATA, MARKER, NOOP, Entry
+from keelfs.raft.membership import Membership
+
+log = get_logger(__name__)
+
+
+class Standing(NamedTuple):
+    role: str
+    leader: str | None
+    term: int
+
+
+class EventHandler:
+    """Implements NodeEvents."""
+
+    def __init__(
+        self,
+        name: str,
+        state: StateMachine,
+        calls: Calls,
+        driver: NodeDriver,
+        membership: Membership,
+        failed: asyncio.Future[ReplicationError],
+        *,
+        on_leading: Callable[[bool], None],
+        on_membership: Callable[[], None],
+        on_state_wrong: Callable[[str], None],
+    ) -> None:
+        self.standing = Standing("follower", None, 0)
+        self.membership = membership
+        self.leading = False
+        self._name = name
+        self._state = state
+        self._calls = calls
+        self._driver = driver
+        self._events = driver.events
+        self._failed = failed
+        self._on_leading = on_leading
+        self._on_membership = on_membership
+        self._on_state_wrong = on_state_wrong
+        self._broken = False
+
+    # -- the node's events -----------------------------------------------------------------------------------------------------
+
+    def committed(self, entries: Sequence[tuple[Entry, object | None]]) -> None:
+        self._events.extend([partial(self._apply, entry, token) for entry, token in entries])
+
+    def rejected(self, token: object, error: ReplicationError) -> None:
+        self._events.append(partial(self._calls.answer, token, error))
+
+    def read_ready(self, token: object, index: int) -> None:
+        self._events.append(partial(self._calls.hold_read, token, index))
+
+    def changed(self, token: object, membership: Membership) -> None:
+        self._events.append(partial(self._calls.answer, token, membership))
+
+    def transferred(self, token: object, leader: str) -> None:
+        self._events.append(partial(self._calls.answer, token, leader))
+
+    def role(self, role: str, leader: str | None, term: int) -> None:
+        self._events.append(partial(self._role_changed, role, leader, term))
+
+    def membership_changed(self, membership: Membership) -> None:
+        self._events.append(partial(self._membership_changed, membership))
+
+    def halted(self, error: ReplicationError) -> None:
+        if isinstance(error, StateWrong):
+            self._on_state_wrong(str(error))  # now: the process may end before the queue is handled
+        self._events.append(partial(self.fail, error))
+
+    # -- their handlers --------------------------------------------------------------------------------------------------------
+
+    def _apply(self, entry: Entry, token: object | None) -> None:
+        if self._broken:
+            return
+        try:
+            result = self._apply_one(entry, token)
+        except Exception as error:
+            log.exception("applying entry %d failed; the node stops", entry.index)
+            self.fail(Stopped(f"applying entry {entry.index} failed: {error!r}"))
+            return
+        if result is UNFINISHED:
+            # The same entry stays first, so later events keep their order while the loop serves others.
+            self._events.appendleft(partial(self._apply, entry, token))
+            return
+        self._driver.applied.append((entry.index, self._state.digest))
+        if token is not None:
+            self._calls.answer(token, result)
+
+    def _apply_one(self, entry: Entry, token: object | None) -> object:
+        if entry.kind == DATA:
+            hint = token.hint if isinstance(token, Call) else None
+            return self._state.apply(entry.index, entry.term, entry.payload, hint)
+        if entry.kind == MARKER:
+            self._state.mark(entry.index, entry.payload)
+        else:
+            self._state.skip(entry.index)
+            if entry.kind == NOOP and self.standing.role == "leader" and entry.term == self.standing.term:
+                self._set_leading(True)  # the state now holds everything that earlier leaders acknowledged
+        return entry.index
+
+    def _role_changed(self, role: str, leader: str | None, term: int) -> None:
+        before, self.standing = self.standing, Standing(role, leader, term)
+        if before.role == "leader" and (role != "leader" or term != before.term):
+            self._set_leading(False)
+        log.info("%s: %s in term %d, leader %s", self._name, role, term, leader or "unknown")
+
+    def _set_leading(self, leading: bool) -> None:
+        if leading != self.leading:
+            self.leading = leading
+            self._on_leading(leading)
+
+    def _membership_changed(self, membership: Membership) -> None:
+        self.membership = membership
+        self._on_membership()
+
+    def fail(self, error: ReplicationError) -> None:
+        """Stop for good, and tell the owner why."""
+        if not self._broken:
+            self.abort(str(error))
+            self._driver.input(self._driver.node.halt, error)  # so that the others elect a leader at once
+        if not self._failed.done():
+            self._failed.set_result(error)
+
+    def abort(self, reason: str) -> None:
+        """Apply nothing more, and answer all calls with Stopped."""
+        self._broken = True
+        self._calls.fail_all(reason)
+        self._set_leading(False)

@@ -1,0 +1,385 @@
+"""The replicator of a cluster: a RaftNode, its connections, and the state machine that applies what is committed.
+
+    submit -> node: log, followers, one sync -> answers of the followers -> commit -> apply -> done
+
+Implements api.Replicator and api.ClusterControl. Everything runs on the event loop that called `start`, except syncs of a slow
+disk (syncer.py) and work on state image files.
+
+This class opens the files, joins the parts of this package, and passes each call on to one of them.
+
+Not here: decisions about the log (node.py), state image files (transfer.py), access control for peers (peer_transport.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import math
+import os
+import random
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from keelfs.base.log import get_logger
+from keelfs.raft.answers import Done, settle
+from keelfs.raft.api import PeerProgress, ReplicatorStatus, StateMachine
+from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.cluster.driver import NodeDriver
+from keelfs.raft.cluster.events import EventHandler
+from keelfs.raft.cluster.installer import ImageInstaller
+from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.timing import Flow, Timing
+from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
+from keelfs.raft.image.transfer import ImageTransfer
+from keelfs.raft.log.base import FILE_NAME as BASE_NAME
+from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.log.identity import Identity, load_identity
+from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
+from keelfs.raft.log.record import MARKER, PAYLOAD_MAX
+from keelfs.raft.log.sync_policy import SyncPolicy
+from keelfs.raft.log.syncer import SyncCounters, Syncer
+from keelfs.raft.membership import Member, Membership
+from keelfs.raft.offline import quarantine
+from keelfs.raft.peer.peer_book import PeerBook
+from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
+from keelfs.tls.contexts import TlsFiles
+
+log = get_logger(__name__)
+
+_BOOK_INTERVAL_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterOptions:
+    name: str
+    peer_listen: str  # host:port for other nodes
+    tls: TlsFiles | None  # None: plaintext; the caller allows it only on loopback or on explicit request
+    timing: Timing = field(default_factory=Timing)
+    flow: Flow = field(default_factory=Flow)
+    raft_log: RaftLogOptions = field(default_factory=RaftLogOptions)
+    queue_entries_max: int = 65536
+    queue_bytes_max: int = 64 << 20
+    batch_bytes_max: int = 4 << 20
+    stop_s: float = 2.0  # how long `stop` waits for accepted proposals
+    state_format: int = 0  # the newest that the state machine supports; the other nodes are told
+
+
+class ClusterReplicator:
+    """`failed` resolves to the reason when the replicator stops by itself."""
+
+    failed: asyncio.Future[ReplicationError]
+    identity: Identity
+
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        state: StateMachine,
+        options: ClusterOptions,
+        *,
+        disk: Disk | None = None,
+        policy: SyncPolicy | None = None,
+        rng: random.Random | None = None,
+    ) -> None:
+        self.on_leading: Callable[[bool], None] = lambda leading: None
+        self.on_ready: Callable[[], None] = lambda: None
+        self.peer_address = ""
+        self._directory = os.fspath(directory)
+        self._state = state
+        self._options = options
+        self._disk = disk or RealDisk()
+        self._policy = policy
+        self._rng = rng or random.Random()
+        self._calls = Calls()
+        self._book_at = 0.0
+        # `start` creates the rest.
+        self._syncer: Syncer
+        self._raft_log: RaftLog
+        self._book: PeerBook
+        self._driver: NodeDriver
+        self._transport: PeerTransport
+        self._events: EventHandler
+        self._images: ImageTransfer
+        self._node: RaftNode
+
+    # -- life ------------------------------------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Recover the log and connect to the other nodes. Raises LogCorrupt, OSError (also for the peer port),
+        ReplicationError.
+        """
+        self._loop = asyncio.get_running_loop()
+        self.failed = self._loop.create_future()
+        self._syncer = Syncer(self._policy)
+        try:
+            await asyncio.to_thread(self._open_files)
+            self._make_node()
+            self.peer_address = await self._transport.start()
+        except BaseException:
+            with contextlib.suppress(Exception):
+                await self._close()
+            raise
+        self._calls.stopped = None
+        self._driver.tick()
+
+    async def stop(self) -> None:
+        """Finish accepted proposals within `stop_s`, then close. Calls that are still unanswered get Stopped."""
+        reason = "the server is shutting down"
+        await self._calls.drain(reason, self._options.stop_s)
+        if hasattr(self, "_images"):
+            self._events.abort(reason)
+            await self._images.close()
+        await self._close()
+
+    def _open_files(self) -> None:
+        """In a worker thread: a long log takes seconds to read."""
+        disk, options = self._disk, self._options
+        disk.make_directory(self._directory)
+        quarantine.require_open(disk, self._directory)
+        identity = load_identity(disk, self._directory)
+        if identity is None:
+            raise LogCorrupt(_no_identity(disk, self._directory))
+        self.identity = identity
+        self._raft_log = RaftLog.open(
+            self._directory, options.raft_log, disk=disk, identity=identity, state_index=self._state.index_applied
+        )
+        self._book = PeerBook.open(disk, self._directory)
+
+    def _make_node(self) -> None:
+        options, raft_log, state, calls = self._options, self._raft_log, self._state, self._calls
+        self._driver = driver = NodeDriver(
+            state,
+            calls,
+            self._syncer,
+            batch_bytes_max=options.batch_bytes_max,
+            on_tick=self._keep_book,
+            on_ready=lambda: self.on_ready(),  # the owner sets it later
+        )
+        self._transport = transport = self._make_transport()
+        self._events = events = EventHandler(
+            options.name,
+            state,
+            calls,
+            driver,
+            raft_log.membership,
+            self.failed,
+            on_leading=lambda leading: self.on_leading(leading),
+            on_membership=transport.reconcile,
+            on_state_wrong=partial(quarantine.close, self._disk, self._directory),
+        )
+        installer = ImageInstaller(state, raft_log, calls, driver, events)
+        self._images = ImageTransfer(self._disk, self._directory, state, self.identity, options.name, installer)
+        self._node = driver.node = RaftNode(
+            options.name,
+            raft_log,
+            transport.send,
+            time.monotonic,
+            self._rng,
+            events,
+            self._images,
+            applied_index=state.index_applied,
+            timing=options.timing,
+            flow=options.flow,
+        )
+
+    def _make_transport(self) -> PeerTransport:
+        options, driver = self._options, self._driver
+
+        def on_disconnected(name: str) -> None:
+            driver.input(driver.node.disconnected, name)
+            driver.tick()
+
+        return PeerTransport(
+            identity=self.identity,
+            name=options.name,
+            listen=options.peer_listen,
+            tls=options.tls,
+            membership=lambda: driver.node.acquaintances,
+            hello=partial(_durable, self._raft_log),
+            book=self._book,
+            on_message=lambda name, message: driver.call(driver.node.receive, name, message),  # `on_drained` follows
+            on_drained=driver.flush_if_due,
+            on_connected=lambda name: driver.input(driver.node.connected, name),
+            on_disconnected=on_disconnected,
+            on_refused=lambda name, reason, detail: log.warning("%s refuses this node (%s): %s", name, reason, detail),
+            state_format=options.state_format,
+            clock=time.monotonic,
+            rng=self._rng,
+        )
+
+    def _keep_book(self) -> None:
+        """Record how far each follower's log is committed and durable: it can lose that only by losing its disk."""
+        now = time.monotonic()
+        node = self._node
+        if node.role != LEADER or now < self._book_at:
+            return
+        self._book_at = now + _BOOK_INTERVAL_S
+        for name, peer in node.peers.items():
+            index = min(peer.match, node.commit_index)
+            if index > self._raft_log.base_index:
+                self._book.note_committed(name, self._raft_log.term_at(index), index)
+
+    async def _close(self) -> None:
+        """Close whatever `start` has created: it may have failed at any point."""
+        if hasattr(self, "_driver"):
+            self._driver.close()
+        if hasattr(self, "_transport"):
+            await self._transport.close()
+        if hasattr(self, "_syncer"):
+            await asyncio.to_thread(self._syncer.close)
+        if hasattr(self, "_raft_log"):
+            self._raft_log.close()
+
+    # -- api.Replicator --------------------------------------------------------------------------------------------------------
+
+    def submit(self, payload: bytes, hint: object | None, done: Done) -> None:
+        options, calls, size = self._options, self._calls, len(payload)
+        if calls.stopped is not None:
+            done(Stopped(calls.stopped))
+        elif size > PAYLOAD_MAX:
+            done(Refused(errno.EFBIG, f"an entry of {size} bytes is too large, the limit is {PAYLOAD_MAX}"))
+        elif len(calls.open) > options.queue_entries_max or calls.open_bytes + size > options.queue_bytes_max:
+            done(Refused(errno.EAGAIN, f"{len(calls.open)} entries wait for the log; try again later"))
+        else:
+            self._driver.propose(payload, calls.add(done, hint, size))
+
+    def propose(self, payload: bytes, hint: object | None = None) -> asyncio.Future[Any]:
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self.submit(payload, hint, partial(settle, future))
+        return future
+
+    def flush(self) -> None:
+        self._driver.flush()
+
+    @property
+    def busy(self) -> bool:
+        return self._syncer.busy
+
+    def confirm(self, done: Done) -> None:
+        if self._calls.stopped is not None:
+            done(Stopped(self._calls.stopped))
+        else:
+            self._driver.read(self._calls.add(done))
+
+    async def read_barrier(self) -> int:
+        index: int = await self._ask(self._node.read)
+        return index
+
+    def trim(self, index: int) -> None:
+        if self._calls.stopped is None:
+            durable = min(index, self._state.index_durable)
+            self._driver.input(lambda: self._node.trim(durable, _free_bytes(self._directory)))
+
+    @property
+    def counters(self) -> SyncCounters:
+        return self._syncer.counters
+
+    def status(self) -> ReplicatorStatus:
+        node, raft_log = self._node, self._raft_log
+        role, leader, term = self._events.standing
+        if self._calls.stopped is not None:
+            role = "stopped"
+        elif self._options.name not in self._events.membership.voters:
+            role = "learner"
+        return ReplicatorStatus(
+            role=role,
+            term=term,
+            leader=leader,
+            index_last=raft_log.last_index,
+            index_committed=node.commit_index,
+            index_applied=self._state.index_applied,
+            log_first=raft_log.first_index,
+            log_bytes=raft_log.size_bytes,
+        )
+
+    @property
+    def space_low(self) -> bool:
+        """See LocalReplicator.space_low."""
+        return self._raft_log.space_low
+
+    # -- api.ClusterControl ----------------------------------------------------------------------------------------------------
+
+    @property
+    def membership(self) -> Membership:
+        return self._events.membership
+
+    @property
+    def leading(self) -> bool:
+        """The last value passed to `on_leading`."""
+        return self._events.leading
+
+    def leader(self) -> Member | None:
+        name = self._events.standing.leader if hasattr(self, "_events") else None  # the ports are open during recovery
+        return None if name is None else self._events.membership.get(name)
+
+    async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
+        changed: Membership = await self._ask(lambda call: self._node.change(change, call, force=force))
+        return changed
+
+    async def transfer(self, name: str) -> str:
+        leader: str = await self._ask(lambda call: self._node.transfer(name, call))
+        return leader
+
+    def abstain(self) -> None:
+        self._node.abstains = True
+
+    async def propose_marker(self, payload: bytes) -> int:
+        index: int = await self._ask(lambda call: self._node.propose(payload, call, MARKER))
+        return index
+
+    def report_state(self, index: int, digest: bytes) -> None:
+        if self._calls.stopped is None:
+            self._driver.input(lambda: self._node.report_state(index, digest))
+
+    def state_reports(self, index: int) -> Mapping[str, bytes]:
+        return self._node.state_reports.at(index)
+
+    def shared_index(self) -> int:
+        return self._node.agreement.shared(self._events.membership.voters)
+
+    def progress(self) -> Mapping[str, PeerProgress]:
+        connected, peers = self._transport.connected(), self._node.peers
+        return {
+            name: PeerProgress(name in connected, peers[name].match if name in peers else 0, self._transport.state_format(name))
+            for name in [member.name for member in self._events.membership.members]
+            if name != self._options.name
+        }
+
+    async def save_image(self) -> Path:
+        self._calls.require_running()
+        return await self._images.save()
+
+    async def _ask(self, question: Callable[[Call], None]) -> Any:
+        """Ask the node something that it answers with an event. Raises ReplicationError."""
+        self._calls.require_running()
+        future: asyncio.Future[Any] = self._loop.create_future()
+        self._driver.input(question, self._calls.add(partial(settle, future)))
+        return await future
+
+
+def _free_bytes(directory: str) -> float:
+    """Infinite if it is not known."""
+    try:
+        return shutil.disk_usage(directory).free
+    except OSError:
+        return math.inf
+
+
+def _durable(raft_log: RaftLog) -> HelloState:
+    index = raft_log.durable_index
+    return HelloState(raft_log.term, index, raft_log.term_at(index))
+
+
+def _no_identity(disk: Disk, directory: str) -> str:
+    if BASE_NAME in disk.list(directory):
+        return (
+            f"{directory}: identity.json with the ID of this node is missing; restore it, or remove this node from the cluster "
+            "and add it again with an empty directory"
+        )
+    return f"{directory}: no node was prepared here; use 'keelfs cluster init' or 'keelfs cluster add'"
