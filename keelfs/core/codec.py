@@ -40,7 +40,6 @@ _INODE_FULL_BYTES: Final = _INODE_FULL.size
 _RARE: Final = (0, 0, 0, 0, 0)
 _inode_pack: Final = _INODE.pack
 _inode_unpack: Final = _INODE.unpack
-_new: Final = tuple.__new__
 
 _DENTRY_SHORT: Final = struct.Struct(">BQI")
 _DENTRY_LONG: Final = struct.Struct(">BQQ")
@@ -240,10 +239,10 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
         raise _corrupt(f"inode {ino}", value)
     kind = mode & _TYPE
     if kind == _REG:
-        return _new(Inode, (ino, mode, uid, gid, nlink, size, volume, parent, 0, own, 0, at, mt, ct, bt, version, data, *rare))
+        return Inode(ino, mode, uid, gid, nlink, size, volume, parent, 0, own, 0, at, mt, ct, bt, version, data, *rare)
     if kind == _DIR:
-        return _new(Inode, (ino, mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare))
-    return _new(Inode, (ino, mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare))
+        return Inode(ino, mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare)
+    return Inode(ino, mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
 
 
 # --- entries ----------------------------------------------------------------------------------------------------------
@@ -259,11 +258,11 @@ def decode_dentry(value: bytes) -> Dentry:
     if len(value) == _DENTRY_SHORT.size:
         first, ino, cookie = _DENTRY_SHORT.unpack(value)
         if first & 0xF0 == _SHORT:
-            return _new(Dentry, (ino, first & 15, cookie))
+            return Dentry(ino, first & 15, cookie)
     elif len(value) == _DENTRY_LONG.size:
         first, ino, cookie = _DENTRY_LONG.unpack(value)
         if first & 0xF0 == _LONG:
-            return _new(Dentry, (ino, first & 15, cookie))
+            return Dentry(ino, first & 15, cookie)
     raise _corrupt("entry", value)
 
 
@@ -306,7 +305,7 @@ def encode_names(number: int, charged: int) -> bytes:
 
 
 def decode_names(value: bytes) -> Names:
-    return _new(Names, _unpack(_NAMES, value, "names in a directory"))
+    return Names._make(_unpack(_NAMES, value, "names in a directory"))
 
 
 def encode_backlog(after: int, *, again: bool) -> bytes:
@@ -325,7 +324,7 @@ def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0) ->
 
 @lru_cache(1024)  # a session's operations read the same value many times
 def decode_acked(value: bytes) -> Acked:
-    return _new(Acked, _unpack(_ACKED, value, "acknowledged seq"))
+    return Acked._make(_unpack(_ACKED, value, "acknowledged seq"))
 
 
 def encode_doomed(size: int, volume: int, queued_ns: int) -> bytes:
@@ -450,7 +449,7 @@ def parent_of_account(value: bytes) -> int:
 def decode_account(value: bytes) -> KeptAccount:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
         _, parent, used, files, dirs, height = _account_unpack(value)
-        return _new(KeptAccount, (parent, used, files, dirs, None, 0, False, height))
+        return KeptAccount(parent, used, files, dirs, None, 0, False, height)
     parent, used, files, dirs, height, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
     return KeptAccount(parent, used, files, dirs, Limits(*limits), since_ns, bool(inherited), height)
 

@@ -338,7 +338,7 @@ def _apply_item(
         return refusal
     # What the client's programs have seen stays true.
     at_ns = item.at_ns if item.at_ns and 0 <= now_ns - item.at_ns <= LATE_NS else now_ns
-    ctx = tuple.__new__(Context, (version, at_ns, session, volume, seq, accounting, entry_ns, now_ns))  # faster than Context()
+    ctx = Context(version, at_ns, session, volume, seq, accounting, entry_ns, now_ns)
     result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
     if session and item.at_ns and not result.errno:
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled)))

@@ -34,7 +34,6 @@ _ACCMODE: Final = (READ, WRITE, READ | WRITE, READ | WRITE)
 _O_TRUNC: Final = 0o1000
 _O_APPEND: Final = 0o2000
 _EXEC: Final = 0o40
-_new: Final = tuple.__new__
 _T = TypeVar("_T")
 
 
@@ -152,7 +151,7 @@ def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False,
             return Page(directory, entries, False)
         cookie = keys.number_at(key, 9)
         inode = load_known(txn, number) if attrs else None
-        entries.append(_new(DirEntry, (name, cookie, _new(Dentry, (number, kind, cookie)), inode)))
+        entries.append(DirEntry(name, cookie, Dentry(number, kind, cookie), inode))
     return Page(directory, entries, True)
 
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 import re
 import struct
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError
@@ -184,8 +183,6 @@ _ROWS: Final = (
 _BY_VALUE: Final = {row.value: row for row in _ROWS}
 _BY_KIND: Final = {row.kind: row for row in _ROWS}
 
-_new_entry = partial(tuple.__new__, Entry)  # the constructor of a NamedTuple is Python, this one is not
-
 
 # -- values to bytes -----------------------------------------------------------------------------------------------------
 
@@ -281,7 +278,7 @@ def _decode_append(data: bytes) -> m.Append:
     for index in range(prev_index + 1, prev_index + 1 + count):
         entry_term, kind, length = _ENTRY_HEAD.unpack_from(data, end)
         end += _ENTRY_HEAD.size + length
-        entries.append(_new_entry((index, entry_term, data[end - length : end], kind)))
+        entries.append(Entry(index, entry_term, data[end - length : end], kind))
     if end != len(data):
         raise WireError(f"append: its entries cover {end} bytes of a frame of {len(data)}")
     append = m.Append(term, prev_index, prev_term, commit, round_, tuple(entries))

@@ -48,7 +48,6 @@ _ALLOWANCE: Final = 4096
 #: The work of deleting or copying a chunk is counted in slices. The record itself is as much as this many.
 _RECORD_WORK: Final = 3
 _EXTENTS_PER_SLICE: Final = 16
-_new: Final = tuple.__new__
 
 
 class Held(NamedTuple):
@@ -79,7 +78,7 @@ def encode(extents: Iterable[Extent]) -> bytes:
 
 def decode(value: bytes) -> list[Extent]:
     check(value)
-    return [_new(Extent, one) for one in fields(memoryview(value)[1:])]
+    return [Extent._make(one) for one in fields(memoryview(value)[1:])]
 
 
 def fields(records: bytes | memoryview) -> list[tuple[int, int, int, int, int, bool]]:
@@ -209,7 +208,7 @@ def clip(one: Extent, start: int, end: int) -> Extent:
     pos, length, slice_id, off, size, inline = one
     skip = max(start - pos, 0)
     length = min(pos + length, end) - pos - skip
-    return _new(Extent, (pos + skip, length, slice_id, off + skip if slice_id != ZEROS else 0, size, inline))
+    return Extent(pos + skip, length, slice_id, off + skip if slice_id != ZEROS else 0, size, inline)
 
 
 def append(row: list[Extent], one: Extent) -> None:
@@ -236,7 +235,7 @@ def slices(value: bytes) -> list[Held]:
 
 def _held(records: bytes) -> list[Held]:
     found = dict.fromkeys(_ID_AND_SIZE.iter_unpack(records))
-    return [_new(Held, (number, size & ~_INLINE, size >= _INLINE)) for number, size in found if number != ZEROS]
+    return [Held(number, size & ~_INLINE, size >= _INLINE) for number, size in found if number != ZEROS]
 
 
 def numbers(value: bytes) -> set[int]:
@@ -304,7 +303,7 @@ def _pack(extent: Extent) -> bytes:
 
 def _at(value: bytes | bytearray, index: int) -> Extent:
     pos, length, slice_id, off, size = _RECORD.unpack_from(value, 1 + index * RECORD_BYTES)
-    return _new(Extent, (pos, length, slice_id, off, size & ~_INLINE, size >= _INLINE))
+    return Extent(pos, length, slice_id, off, size & ~_INLINE, size >= _INLINE)
 
 
 def _first_from(value: bytes | bytearray, count: int, pos: int, low: int = 0) -> int:

@@ -50,7 +50,7 @@ def bytes_of(inode: Inode) -> int:
 def cost_of(inode: Inode) -> Cost:
     """The charge for an inode."""
     if inode.allocated or inode.attribute_bytes or inode.is_symlink:
-        return tuple.__new__(Cost, (bytes_of(inode), 0, 1) if inode.is_dir else (bytes_of(inode), 1, 0))
+        return Cost(bytes_of(inode), 0, 1) if inode.is_dir else Cost(bytes_of(inode), 1, 0)
     return _EMPTY_DIRECTORY if inode.is_dir else _EMPTY_FILE
 
 

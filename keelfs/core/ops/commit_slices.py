@@ -147,7 +147,7 @@ def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool
         start, end = new.off, new.size if new.data else new.off + new.length  # an inline slice is never a pack
         if first is not None:
             start, end = min(start, uses[new.slice].start), max(end, uses[new.slice].end)
-        uses[new.slice] = tuple.__new__(Use, (new.slice, new.size, start, end, new.joins))  # half the time of Use(...)
+        uses[new.slice] = Use(new.slice, new.size, start, end, new.joins)
         joined |= new.joins
     return uses.values(), joined
 

@@ -53,7 +53,6 @@ _TYPES: Final = frozenset({1, *_DEVICES, _DIR, _REG, _LNK, 12})
 _LOCAL: Final = (1 << ORIGIN_SHIFT) - 1
 _CHUNKS_MAX: Final = FILE_SIZE_MAX // CHUNK_BYTES
 _DEPTH_MAX: Final = DEPTH_MAX + 16  # the trash has levels of its own
-_new: Final = tuple.__new__
 
 
 def apply(txn: WriteTxn, ctx: Context, op: LoadNodes) -> Result:
@@ -274,7 +273,7 @@ class _Batch:
         # By position, as in inode_creation.new_inode: with names, a load would take a fifth longer.
         fields = (ino, node.mode, node.uid, node.gid, nlink, size, self._volume, parent, rdev, allocated, cookie)
         times = (node.atime_ns, node.mtime_ns, node.ctime_ns, node.btime_ns)
-        return _new(Inode, (*fields, *times, version, version, *attributes))
+        return Inode(*fields, *times, version, version, *attributes)
 
     def _earlier(self, number: int, kind: int = 0) -> Inode:
         """A node that was loaded before and is not a directory."""
@@ -388,7 +387,7 @@ class _Batch:
                 slice_id = self._slice(slice_id)
             if not sound or length <= 0 or pos < before:
                 raise FsError(errno.EINVAL, f"chunk {chunk.number} has an impossible extent at {pos}, of {length} bytes")
-            row.append(_new(Extent, (pos, length, slice_id, off, size, inline)))
+            row.append(Extent(pos, length, slice_id, off, size, inline))
             before = end
         return row
 

@@ -93,7 +93,7 @@ def _find(txn: ReadTxn, ctx: Context, op: Rename) -> _Move:
             number = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
             raise FsError(number, f"directory {source.ino} is inside directory {there.ino}")
     victim = None if there is None else load_known(txn, there.ino)
-    return tuple.__new__(_Move, (source, target, entry, load_known(txn, entry.ino), there, victim))
+    return _Move(source, target, entry, load_known(txn, entry.ino), there, victim)
 
 
 def _require_permission(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool, op: Rename) -> None:

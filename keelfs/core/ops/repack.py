@@ -82,4 +82,4 @@ def _moved(one: Extent, copies: Sequence[CopiedRange], op: Repack) -> Extent:
     source, start, copied, to = copies[after - 1]
     if source != number or off + length > start + copied:
         return one
-    return tuple.__new__(Extent, (pos, length, op.slice, to + off - start, op.size, False))
+    return Extent(pos, length, op.slice, to + off - start, op.size, False)

@@ -183,7 +183,7 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
         fields[AT.mtime_ns] = now if valid & _MTIME_NOW else op.mtime_ns
     fields[AT.ctime_ns] = min(max(op.ctime_ns, inode.ctime_ns), now) if valid & _CTIME else now
     fields[AT.version] = ctx.version
-    return tuple.__new__(Inode, fields)
+    return Inode._make(fields)
 
 
 def _step(txn: ReadTxn, inode: Inode, wanted: int) -> tuple[int, Cut, bool]:

@@ -56,7 +56,6 @@ _ENTRY_LEVELS: Final = 4  # .trash, hour, owner, entry
 #: A search for the true height reads at most this many entries; a directory counts as several.
 _SEARCH_ENTRIES: Final = 4096
 _SEARCH_DIRECTORY: Final = 8
-_new: Final = tuple.__new__
 _WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
 
 
@@ -79,8 +78,7 @@ class _Account:
         limits, since = self.limits, 0
         if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
             since = self.since_ns or now_ns
-        fields = (self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height)
-        return _new(codec.KeptAccount, fields)
+        return KeptAccount(self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height)
 
 
 def _add(accounts: Iterable[_Account], cost: Cost, sign: int) -> None:
@@ -108,7 +106,7 @@ def _require_countable(root: _Account, more: Cost) -> None:
 
 def _missing(links: Mapping[int, Names], size: int) -> list[tuple[int, Cost]]:
     """What each of these directories has not been charged yet for a file of `size` bytes."""
-    return [(parent, _new(Cost, (size - names.bytes, 0, 0))) for parent, names in links.items() if names.bytes != size]
+    return [(parent, Cost(size - names.bytes, 0, 0)) for parent, names in links.items() if names.bytes != size]
 
 
 #: By key: the value that was written last, and its decoded form. Only accounts without limits, since limits involve times.
@@ -188,7 +186,7 @@ class UsageAccounting:
     def require_change(self, old: Inode, new: Inode) -> None:
         """Check for room for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
         more = bytes_of(new) - bytes_of(old)
-        cost = _new(Cost, (more, 0, 0))
+        cost = Cost(more, 0, 0)
         if more > 0:
             self._require_budgets(old, more)
         if old.flags & UNOWNED:
@@ -338,7 +336,7 @@ class UsageAccounting:
         more = bytes_of(new) - bytes_of(old)
         if not more:
             return
-        cost = _new(Cost, (more, 0, 0))
+        cost = Cost(more, 0, 0)
         if old.uid == new.uid and old.gid == new.gid:
             self._charge(new, cost, 1)
         if old.parent:
@@ -435,7 +433,7 @@ class UsageAccounting:
         _add(self._accounts_of(inode)[1:], cost_of(inode), -1)
         fields: list[int] = [*inode]
         fields[AT.flags] |= TRASHED
-        return _new(Inode, fields)
+        return Inode._make(fields)
 
     def require_release(self, inode: Inode) -> None:
         """Check that the owner and the group have room for an entry of the trash."""

@@ -30,7 +30,6 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 DIRECTORIES_MAX: Final = 8
 NOTHING: Final = Usage(0, 0)
 
-_new: Final = tuple.__new__
 _REMOVAL: Final = struct.Struct(">BBIQQQQ")
 _BUDGET: Final = struct.Struct(">BIQQQQQ")
 _ACCOUNT_KEY_BYTES: Final = {keys.TREE: len(keys.tree(0)), keys.OWNER: len(keys.owner(0, keys.USER, 0))}
@@ -79,7 +78,7 @@ class Budget(NamedTuple):
 
 
 def plus(one: Usage, other: Usage, sign: int = 1) -> Usage:
-    return _new(Usage, (one[0] + sign * other[0], one[1] + sign * other[1]))
+    return Usage(one[0] + sign * other[0], one[1] + sign * other[1])
 
 
 # --- values -------------------------------------------------------------------------------------------------------------
@@ -113,7 +112,7 @@ def decode_budget(value: bytes) -> Budget:
     if len(value) != _BUDGET.size or value[0] != codec.VERSION:
         raise CorruptState("not a budget")
     _, volume, size, inodes, other_size, other_inodes, turns = _BUDGET.unpack(value)
-    return _new(Budget, (volume, _new(Usage, (size, inodes)), _new(Usage, (other_size, other_inodes)), turns))
+    return Budget(volume, Usage(size, inodes), Usage(other_size, other_inodes), turns)
 
 
 # --- reading ------------------------------------------------------------------------------------------------------------

@@ -42,10 +42,10 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     fields[AT.mtime_ns] = mtime_ns or ctx.now_ns
     fields[AT.ctime_ns] = ctx.now_ns
     fields[AT.version] = fields[AT.data_version] = ctx.version
-    changed = tuple.__new__(Inode, fields)
+    changed = Inode._make(fields)
     if more:
         ctx.accounting.require_change(inode, changed)
-    return tuple.__new__(Contents, (changed, inode))
+    return Contents(changed, inode)
 
 
 def credit(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:

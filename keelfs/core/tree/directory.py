@@ -109,7 +109,7 @@ def touched(directory: Inode, ctx: Context, *, subdirs: int = 0, next_cookie: in
         fields[AT.next_cookie] = next_cookie
     fields[AT.mtime_ns] = fields[AT.ctime_ns] = ctx.now_ns
     fields[AT.version] = ctx.version
-    return tuple.__new__(Inode, fields)
+    return Inode._make(fields)
 
 
 def store(txn: WriteTxn, inode: Inode) -> None:
@@ -121,7 +121,7 @@ def _named(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
     fields: list[int] = [*inode]
     fields[AT.nlink], fields[AT.parent] = nlink, parent
     fields[AT.ctime_ns], fields[AT.version] = ctx.now_ns, ctx.version
-    return tuple.__new__(Inode, fields)
+    return Inode._make(fields)
 
 
 def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:

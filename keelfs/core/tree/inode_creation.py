@@ -51,7 +51,6 @@ class _Lists(NamedTuple):
 
 
 _NO_LISTS: Final = _Lists()
-_new: Final = tuple.__new__
 
 
 def counter(txn: ReadTxn, key: bytes) -> int:
@@ -103,7 +102,7 @@ def prepare(
     ctx.accounting.require_new_inode(inode, parent.ino if name else 0)
     cookie = parent.next_cookie
     after = directory.touched(parent, ctx, subdirs=is_dir, next_cookie=cookie + 1)
-    return _new(NewInode, (inode, after, name, cookie, lease, lists.values))
+    return NewInode(inode, after, name, cookie, lease, lists.values)
 
 
 def new_inode(
@@ -115,7 +114,7 @@ def new_inode(
         nlink, size, cookie, data_version = 2, DIRECTORY_SIZE, FIRST_COOKIE, 0
     # By position, because with names this takes three times as long (test_core_codec.py guards the order).
     sizes = (size, volume, parent, rdev, 0, cookie)
-    return _new(Inode, (ino, mode, uid, gid, nlink, *sizes, now, now, now, now, version, data_version, 0, 0, 0, 0, 0))
+    return Inode(ino, mode, uid, gid, nlink, *sizes, now, now, now, now, version, data_version, 0, 0, 0, 0, 0)
 
 
 def _mode_in_setgid_directory(mode: int, gid: int, cred: Cred) -> int:
