@@ -23,7 +23,7 @@ from typing import Final
 
 DIGEST_BYTES: Final = 16
 
-#: The digest of an empty store, and of one written before digests existed.
+#: The digest of an empty store.
 NO_DIGEST: Final = bytes(DIGEST_BYTES)
 
 #: In place of a key: the next string is a deleted key.

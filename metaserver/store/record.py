@@ -1,8 +1,6 @@
 """The store's own record, under a key that no state has: how far the state has come, in the same transaction as the state.
 
-    magic 4, format u32, applied index u64, chain digest 16       all numbers big-endian
-
-Releases before the digest wrote the first three; such a store begins its chain with zeros. They read the longer record too.
+magic 4, format u32, applied index u64, chain digest 16       all numbers big-endian
 """
 
 from __future__ import annotations
@@ -39,6 +37,6 @@ def parse(path: Path, value: bytes | None) -> Record:
     if version != FORMAT_VERSION:
         raise StoreVersion(f"{path} has format {version}; this release reads format {FORMAT_VERSION}")
     digest = value[_FIXED.size : _FIXED.size + DIGEST_BYTES]
-    if len(digest) not in (0, DIGEST_BYTES):
+    if len(digest) != DIGEST_BYTES:
         raise StoreCorrupt(f"{path}: the format record ends within the digest")
-    return Record(int(index), digest or NO_DIGEST)
+    return Record(int(index), digest)

@@ -5,7 +5,7 @@ Rules:
   Until then both can be repeated after a crash.
 - Founding keeps a single node's state, its identity, and the part of its log that the state lacks. That is how a single node
   grows into a cluster. A log that the state holds completely is dropped: new nodes then receive the state, and need not
-  reproduce the digests of entries that an older release applied here.
+  replay its history.
 - A joining node brings no data: an unknown directory's content has no place in the cluster's history.
 
 Not here: how the cluster adds the new node (membership.add, by an entry of the log).

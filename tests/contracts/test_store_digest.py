@@ -168,21 +168,7 @@ def rewrite_record(directory: Path, value: bytes) -> None:
         txn.put(b"\0keelfs", value)
 
 
-def test_a_store_from_before_the_digest_begins_with_zeros(tmp_path: Path) -> None:
-    LayeredStore.open(tmp_path).close()
-    rewrite_record(tmp_path, struct.pack(">4sIQ", b"KEEL", 1, 7))
-    store = LayeredStore.open(tmp_path)
-    assert (store.index_applied, store.digest) == (7, NO_DIGEST)
-    expected = play(store, [(8, [(b"Ia", b"1")])])
-    assert expected == fold(NO_DIGEST, 8, [b"Ia", b"1"])
-    store.checkpoint()
-    store.close()
-    store = LayeredStore.open(tmp_path)
-    assert (store.index_applied, store.digest) == (8, expected)
-    store.close()
-
-
-@pytest.mark.parametrize("size", [1, 15])
+@pytest.mark.parametrize("size", [0, 1, 15])
 def test_a_record_that_ends_within_the_digest_is_damage(tmp_path: Path, size: int) -> None:
     LayeredStore.open(tmp_path).close()
     rewrite_record(tmp_path, struct.pack(">4sIQ", b"KEEL", 1, 7) + bytes(size))

@@ -172,13 +172,9 @@ def test_a_trash_of_the_first_release_does_not_say_where_things_were() -> None:
     assert trash.origin_of(found.name, None) == (trash.GONE | 4711, b"f")
 
 
-def test_attributes_that_can_no_longer_be_set_are_not_copied() -> None:
+def test_an_attribute_that_cannot_be_set_cannot_be_loaded() -> None:
     world, volume = begun()
-    old = [Xattr(name=b"system.a", value=b"1"), Xattr(name=b"user.a", value=b"2")]
-    assert put(world, volume, 0, ROOT, file(xattrs=old)).count == 1
-    assert not world.serve(e.FinishLoad(volume, 1, 2)).errno
-    root = reads.volume_by_name(world.txn, "new").root
-    assert reads.listxattr(world.txn, reads.resolve(world.txn, root, b"f").ino) == [b"user.a"]
+    assert put(world, volume, 0, ROOT, file(xattrs=[Xattr(name=b"system.a", value=b"1")])).errno == errno.EOPNOTSUPP
 
 
 def test_a_volume_that_is_being_loaded_knows_how_far() -> None:

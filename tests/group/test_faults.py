@@ -290,7 +290,7 @@ async def test_a_block_without_a_digest_bypasses_the_group(scene: Scene) -> None
     asked, ref = intercept(owner), scene.stored()
     scene.digests[ref.slice] = b""
     assert [await member.read_whole(ref, Place(1, 0)) for member in (owner, reader)] == [None, None]
-    with pytest.raises(FsError, match="compact --digests"):
+    with pytest.raises(FsError, match="it has no digest"):
         await reader.warm(ref, Place(1, 0))
     assert (asked, owner.fetched_bytes) == ([], 0)
 

@@ -13,12 +13,9 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from keelfs import Volume
-from keelfs.client.data.uploader import Uploader
 from tests.cluster import Cluster, Process
 from tests.waiting import wait_for
 
@@ -102,28 +99,18 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
         assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
 
 
-def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put = Uploader.put
-
-    async def put_without_digest(*arguments: Any) -> bytes:
-        await put(*arguments)
-        return b""
-
-    def copied_bytes(*options: str) -> int:
-        return int(json.loads(cluster.keelfs("compact", cluster.url, "--json", *options).stdout)["copied_bytes"])
+def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) -> None:
+    def copied_bytes() -> int:
+        return int(json.loads(cluster.keelfs("compact", cluster.url, "--json").stdout)["copied_bytes"])
 
     with Cluster(home) as cluster:
         cluster.start("--block-size", BLOCK)
-        with monkeypatch.context() as patched, Volume(cluster.url) as volume:  # as a client that knows no digests
-            patched.setattr(Uploader, "put", put_without_digest)
-            with volume.open("old", "wb") as old:
-                old.write(DATA[: 2 * BLOCK])
         writer = cluster.mount("writer")
         (writer / "packed").mkdir()
         files = {f"packed/{number}": DATA[number : 9000 + number] for number in range(5)} | {"large": DATA[: 3 * BLOCK + 5]}
         for name, data in files.items():
             (writer / name).write_bytes(data)
-        files |= {"old": DATA[: 2 * BLOCK], "pieces": DATA[:200_000], "clone": files["large"]}
+        files |= {"pieces": DATA[:200_000], "clone": files["large"]}
         with open(writer / "pieces", "wb", buffering=0) as file:
             for at in range(0, 200_000, 10_000):
                 file.write(DATA[at : at + 10_000])
@@ -132,7 +119,6 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path, 
             assert os.copy_file_range(source.fileno(), target.fileno(), 4 * BLOCK) == len(files["large"])
         cluster.unmount("writer")
         assert copied_bytes() >= len(files["pieces"])
-        assert copied_bytes("--digests") == len(files["old"])
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
 

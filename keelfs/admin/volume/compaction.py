@@ -222,25 +222,6 @@ class Reencryption(Rewriting):
         return self._keyring.is_outdated(self._objects.block(self._objects.key(one.slice, 0, 1)))
 
 
-class Digesting(Rewriting):
-    """For objects without digests."""
-
-    def __init__(self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, *, dry_run: bool) -> None:
-        super().__init__(compactor, service, settings, dry_run=dry_run)
-        self._lacking = SliceSet()
-
-    def _must_move(self, one: Extent) -> bool:
-        return one.slice in self._lacking
-
-    async def _examine(self, ino: int, chunk: int) -> ChunkMap:
-        known, digests = await super()._examine(ino, chunk), dict[int, bytes]()
-        for one in known.extents:
-            if not (one.inline or one.slice == ZEROS or one.slice in digests):
-                digests |= await self._service.digests(ino, chunk, one.slice)
-        self._lacking.update([number for number, found in digests.items() if not found])
-        return known
-
-
 class CopyingSources(Rewriting):
     """For data that is read in place. Only the store knows which slices these are."""
 
@@ -276,10 +257,9 @@ async def compact(
     dry_run: bool = False,
     keys: KeySource | None = None,
     reencrypt: bool = False,
-    digests: bool = False,
     copy_sources: bool = False,
 ) -> Report:
-    """Compact everything from `start` down, or `reencrypt` it, or give it `digests`, or `copy_sources` into the volume.
+    """Compact everything from `start` down, or `reencrypt` it, or `copy_sources` into the volume.
     `advance` is called after each file. Raises ClientError if it cannot begin."""
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
@@ -293,8 +273,7 @@ async def compact(
             )
         keyring = await unlocked_keyring(meta, keys)
         store, parts = await _prepare(volume, meta, stack, keyring)
-        keyless = Digesting if digests else Compaction
-        compaction = Reencryption(*parts, keyring, dry_run=dry_run) if reencrypt else keyless(*parts, dry_run=dry_run)
+        compaction = Reencryption(*parts, keyring, dry_run=dry_run) if reencrypt else Compaction(*parts, dry_run=dry_run)
         if copy_sources:
             compaction = CopyingSources(*parts, store, dry_run=dry_run)
         compaction.report.has_trash = await _trash(meta) is not None

@@ -37,9 +37,6 @@ def compact(
     reencrypt: Annotated[
         bool, typer.Option("--reencrypt", help="Instead, rewrite all data that has an older data key, or none.")
     ] = False,
-    digests: Annotated[
-        bool, typer.Option("--digests", help="Instead, rewrite all data that has no digests, so that cache groups share it.")
-    ] = False,
     copy_sources: Annotated[
         bool, typer.Option("--copy-sources", help="Instead, copy all data that was imported in place into the volume's store.")
     ] = False,
@@ -52,15 +49,15 @@ def compact(
     Older backups and dumps lose the data that this moves. If the volume has backups, the command makes a new one.
     """
     configure_logs("warning", settings().log_format, None)
-    if reencrypt + digests + copy_sources > 1:
-        why = "--reencrypt, --digests and --copy-sources exclude each other; run one after the other"
+    if reencrypt and copy_sources:
+        why = "--reencrypt and --copy-sources exclude each other; run one after the other"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     start = _start(target)
     Ready(ready_fd).tell()
-    report = _run(target, start, dry_run, reencrypt=reencrypt, digests=digests, copy_sources=copy_sources)
+    report = _run(target, start, dry_run, reencrypt=reencrypt, copy_sources=copy_sources)
     needs_backup = report.affects_backups and not dry_run
     if not as_json:
-        _show(report, dry_run, reencrypt or digests or copy_sources)
+        _show(report, dry_run, reencrypt or copy_sources)
     if report.affects_backups and dry_run:
         say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
     backup = _back_up(target, start.url, admin_at) if needs_backup else None

@@ -316,8 +316,6 @@ class _Batch:
         """Write the node's attributes. Returns the inode's fields xattr_bytes, acl, default_acl and attribute_bytes."""
         listed, size, numbers = 0, 0, [0, 0]
         for name, value in node.xattrs:
-            if name.startswith(xattrs.SYSTEM) and name not in acl.NAMES:
-                continue  # earlier versions let any user set them
             xattrs.require_name(name)
             if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or self._txn.get(keys.xattr(ino, name)) is not None:
                 raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes cannot be")
