@@ -1,1 +1,11 @@
-"""Replication of an opaque log: entries are bytes, positions are indexes. Nothing here knows what a file is."""
+"""Replication of an opaque log: entries are bytes, positions are indexes. Nothing here knows what a file is.
+
+Each row imports only from the rows below:
+
+    cluster/, local           the two replicators: a node of a cluster, and a single node
+    offline/, peer/, image/   tools for a stopped node's directory; connections between nodes; state images
+    consensus/                elections, replication and commitment
+    log/, api                 what a node keeps on disk; the protocols that the server uses and implements
+    membership, answers       a cluster's members as a value; how a call is answered
+    errors
+"""

@@ -6,6 +6,8 @@ in index order and answered in the same order. So a result means durable and app
 - Refused means that the entry is not in the log. Any failure that leaves doubt (a failed disk, an exception from apply or a
   callback) stops the replicator: all open and all later calls get Stopped, and `failed` is set so that the process can exit.
 
+A cluster of one could do the same, at three times the CPU per entry (docs/internals/decisions/0002-write-ahead-log.md).
+
 Not here: the content of payloads, and when to trim (the owner of the state machine decides).
 """
 

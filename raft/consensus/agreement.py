@@ -87,11 +87,13 @@ class Agreement:
 
     def judge(self, me: str, voters: frozenset[str]) -> Verdict | None:
         """Decide which nodes are wrong; None unless a majority of `voters` is known to agree at some index."""
+        # Newest first: chain digests never agree again once they differ, so a later index exposes at least as many nodes.
         for index in sorted({at for reported in self._reported.values() for at in reported.differing}, reverse=True):
             digests = self._digests(me, index)
             votes = Counter(other for name, other in digests.items() if name in voters)
             digest, count = votes.most_common(1)[0] if votes else (b"", 0)
             wrong = frozenset(name for name, other in digests.items() if other != digest)
+            # Only a majority of all voters decides. The leader may be the node that is wrong.
             if count * 2 > len(voters) and wrong:
                 seen = [self._reported[name].first for name in digests if name in self._reported]
                 return Verdict(min(first for first in seen if first), wrong)

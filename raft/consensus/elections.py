@@ -205,6 +205,8 @@ class Elections(Upstream):
         granted = (
             message.term > self.term and not self._hears_leader() and self._is_up_to_date(message.last_index, message.last_term)
         )
+        # A grant repeats the asked term, so that it counts for that round only. A refusal tells this node's term, so that a
+        # node that is behind learns it.
         self.send(sender, PreVoteReply(message.term if granted else self.term, granted))
 
     def _on_pre_vote_reply(self, sender: str, message: PreVoteReply) -> None:
@@ -227,6 +229,8 @@ class Elections(Upstream):
             self._step_to(message.term, sender if granted else "")
         elif granted and not self.voted_for:
             self.set_term(self.term, sender)
+        # Only a granted vote delays this node's own election. Otherwise a candidate with a short log could keep the others from
+        # ever running.
         if granted:
             self._election_at = self._clock() + self._election_timeout()
         self._replies.append((sender, VoteReply(self.term, granted)))

@@ -458,6 +458,7 @@ class RaftNode(Replication):
             (self.round if name == self.name else self.peers[name].round if name in self.peers else 0)
             for name in self.members.voters
         )
+        # The rounds are ascending, so this is the highest one that a majority has answered.
         for done in self._reads.confirmed(rounds[len(rounds) - self.members.quorum]):
             self._confirmed_round = done.number
             self.batching.quorum_answered()
@@ -611,6 +612,8 @@ class RaftNode(Replication):
         if newest is None or (newest.index, newest.term) != (message.index, message.index_term):
             self.send(sender, ImagePiece(self.term, message.index, message.index_term, message.offset, b""))
             return
+        # A pull at the end of the file says that the follower has the state at this index. Its earlier digests describe a state
+        # that is gone.
         if message.offset >= newest.size:
             self.agreement.forget(sender)
             peer.acknowledged(newest.index)

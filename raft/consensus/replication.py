@@ -127,6 +127,8 @@ class Replication(Elections):
             able = [name for name in self._other_voters() if self.is_connected(name)]
             batching.choose(able, self.members.quorum - self.is_voter)
         for name, peer in self.peers.items():
+            # A follower that the quorum needs is due every new entry. The others are due only the last closed batch, which
+            # saves the leader a message and an answer per entry.
             index, round_ = (last, self.round) if name in batching.prompt else (batching.last, batching.round)
             if peer.next > index and peer.round_sent >= round_ and now - peer.sent_at < quiet_s:
                 continue
@@ -138,6 +140,7 @@ class Replication(Elections):
                         break
             else:
                 self._offer_image(name, peer, now)
+            # Entries carry the round and count as a heartbeat, so this sends only to a peer that got none.
             if now - peer.sent_at >= quiet_s or peer.round_sent < self.round:
                 self._send_sign(name, peer, now)
 
@@ -175,6 +178,8 @@ class Replication(Elections):
         if message.term > self.term:
             self._follow(message.term, sender)
         self._heard(sender)
+        # Only the newest reply of a flush is sent, so it must name the highest round of this term, not that of the last
+        # message.
         term, newest = self._heard_round
         self._heard_round = (self.term, max(newest, message.round) if term == self.term else message.round)
         match = self._take(message)
@@ -182,6 +187,8 @@ class Replication(Elections):
             self._reply = AppendReply(self.term, False, self._hint(message.prev_index), self._heard_round[1])
             return
         self._reply = AppendReply(self.term, True, match, self._heard_round[1])
+        # Beyond `match` this log may still differ from the leader's. `_synced` moves the commit index, once the entries are
+        # durable.
         self._learned = max(self._learned, min(message.commit, match))
 
     def _take(self, message: Append) -> int | None:
@@ -209,6 +216,8 @@ class Replication(Elections):
             try:
                 raft_log.append(fresh)
             except Refused:
+                # No space: acknowledge what was here before. The leader's next message will not fit, and it sends the entries
+                # again.
                 return fresh[0].index - 1
             if raft_log.membership is not self._told_membership:
                 self._membership_moved()
@@ -287,6 +296,7 @@ class Replication(Elections):
         if len(matches) < members.quorum:
             return
         index = matches[len(matches) - members.quorum]
+        # Figure 8: a later leader may still overwrite an entry of an earlier term, although a majority has it.
         if index > committed and raft_log.term_at(index) == self.term:
             self.commit_index = index
             self.batching.quorum_answered()

@@ -1,9 +1,8 @@
 """pysyncobj's SyncObj as a safe base class: readable names for its state, and its unsafe methods replaced or disabled.
 
 pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, the set of connected
-nodes, and the log that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely
-acknowledge writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every
-other path
+nodes, and the log that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely acknowledge
+writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every other path
 into the old code ends in `_shut`. private.py lists every upstream method that is replaced, disabled, or used although it is
 private, with the hash of its source. A test compares it with the installed package, so an upgrade cannot silently change a part
 that we rely on or believe disabled.

@@ -38,8 +38,10 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
         return Result(0, "", target, other=source)
     if op.ino == op.ino2 and abs(op.offset - op.offset2) < length:
         raise FsError(errno.EINVAL, "the ranges overlap")
+    # Bound the work of one entry by the extents on both sides. A short copy is allowed: the caller continues after `count`.
     length = ranges.reach(txn, source, op.offset, min(length, BYTES_MAX))
     length = ranges.reach(txn, target, op.offset2, length)
+    # Read before anything is replaced: source and target may be the same file.
     copied = ranges.read(txn, source, op.offset, length) if source.allocated else []
     shift = op.offset2 - op.offset
     changes = ranges.replace(txn, target, op.offset2, length, [one._replace(offset=one.offset + shift) for one in copied])

@@ -177,6 +177,7 @@ class _Step:
     def write(self, txn: WriteTxn) -> None:
         accounting, after = self._ctx.accounting, self._after
         new = [inode for ino, inode in after.items() if self._before[ino] is None]
+        # New directories get their accounts first, because the charges below walk up through them.
         accounting.open_trees([(inode.ino, inode.parent) for inode in new if inode.is_dir])
         places = [(inode.parent, cost_of(inode)) for inode in new]
         for ino, inode in after.items():
@@ -200,5 +201,6 @@ class _Step:
         for ino, index, value, gained in self._chunks:
             regain(txn, gained, self._inline)
             txn.put(keys.chunk(ino, index), value)
+        # Last, and once each: further names and ACLs have changed these inodes above.
         for inode in after.values():
             directory.store(txn, inode)

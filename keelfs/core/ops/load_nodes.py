@@ -202,6 +202,7 @@ class _Batch:
             raise FsError(errno.EINVAL, f"the dump has more than the {number} nodes that it speaks of")
         if kind not in _TYPES or (number == 0 and kind != _DIR):
             raise FsError(errno.EINVAL, f"node {number} has the mode {node.mode:o}")
+        # begin_load has reserved a range, so a node's place in the dump gives its inode number without a table.
         ino = self._load.first_ino + number
         parent = 0
         if number:

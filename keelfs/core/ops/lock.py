@@ -31,10 +31,12 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     if not blockers:
         after = before.set(wanted)
         _require_room(op.ino, before, after)
+        # A release, or a change to a shared lock, may let waiting requests in. `store` grants them in this same entry.
         granted = () if after == before else lock_table.store(txn, op.ino, op.kind, before, after)
         return Result(granted=granted) if op.type == F_UNLCK else Result(inode=inode, granted=granted)
     if not op.wait:
         raise FsError(errno.EAGAIN, f"owner {blockers[0].owner} of session {blockers[0].session} is in the way")
+    # As on Linux, only record locks have deadlock detection.
     if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, blockers):
         raise FsError(errno.EDEADLK, f"owner {op.owner} would wait for itself")
     after = before.queue(ctx.seq, wanted)

@@ -89,6 +89,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
     changed = _changed(ctx, bare, op, valid, cut)
     if valid & _OWNERSHIP:
         ctx.accounting.require_change(inode, changed)
+    # The first write. All checks come before it, because an operation that fails must change nothing.
     if bare is not inode:
         txn.delete(keys.xattr(inode.ino, xattrs.CAPABILITY))
     if cut is not None and cut.chunks:

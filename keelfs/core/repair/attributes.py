@@ -94,6 +94,7 @@ def _good_lists(planned: PlannedChanges, state: State, notes: Notes) -> _Lists:
 def _with_lists(inode: Inode, lists: _Lists, notes: Notes) -> Inode:
     """The inode with its remaining ACLs, and the mode that follows from its access ACL."""
     after = inode
+    # Equal ACLs of a volume must share one number. Reversed, so that the first one wins.
     same = {value: number for number, value in reversed(lists.items())} if inode.acl or inode.default_acl else {}
     if inode.default_acl:
         kept = lists.get(inode.default_acl)
@@ -103,6 +104,8 @@ def _with_lists(inode: Inode, lists: _Lists, notes: Notes) -> Inode:
         kept = lists.get(inode.acl)
         found = kept[1] if kept is not None and kept[0] == inode.volume else None
         if found is None and not inode.is_symlink:
+            # With an ACL the group bits are its mask. Without it they would give the owning group rights that it may never have
+            # had.
             notes.lost(f"the access control list of inode {inode.ino}; its group has no access now, so check its mode")
             after = after._replace(acl=0, mode=after.mode & ~_GROUP_BITS)
         elif found is None or inode.is_symlink:

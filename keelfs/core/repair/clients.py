@@ -102,6 +102,7 @@ def _repair_locks(planned: PlannedChanges, state: State, whole: set[int], notes:
         for one in after.waiters:
             wait = codec.LockWait(ino, kind, one.lock.owner)
             wanted[keys.lock_wait(one.lock.session, one.seq)] = codec.encode_lock_wait(wait)
+    # The indexes and counts follow from the locks, so they are rebuilt, not checked.
     wanted |= {keys.lock_count(session): codec.encode_counter(count) for session, count in counts.items()}
     for prefix in (keys.LOCKED_BY, keys.LOCK_WAIT, keys.LOCK_COUNT):
         for key, _ in state.pairs(prefix):

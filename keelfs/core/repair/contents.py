@@ -107,12 +107,14 @@ def _kind(planned: PlannedChanges, one: Extent) -> tuple[int, bool]:
 
 
 def _repair_slices(planned: PlannedChanges, state: State, kinds: dict[int, tuple[int, bool]], owners: Counter[int]) -> None:
+    # The record counts the owners beyond the first, so a slice with one owner has none.
     for key, value in state.pairs(keys.SLICE_REFS):
         if owners[keys.number_at(key)] < 2 or not codec.decode_counter(value):
             planned.delete(key)
     for slice_id, count in owners.items():
         if count > 1:
             planned.put(keys.slice_refs(slice_id), codec.encode_counter(count - 1))
+    # A slice that a file still uses must leave the delete queue, or its objects would be deleted.
     for key, _ in state.pairs(keys.DOOMED):
         if owners[keys.number_at(key)]:
             planned.delete(key)

@@ -19,6 +19,7 @@ from keelfs.core.tree import orphan_mark
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     table = state.inodes
+    # Arrays by row, not dictionaries: a state may have many millions of inodes.
     names, subdirs = array("I", bytes(4 * len(table))), array("I", bytes(4 * len(table)))
     parents = array("Q", bytes(8 * len(table)))
     links = Sorted(16)
@@ -36,6 +37,8 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     for row, ino in enumerate(table.number):
         count = names[row]
         if table.mode[row] >> 12 == DIRECTORY:
+            # A directory without a name counts as removed only if it is marked as an orphan. Roots and detached trees have no
+            # name either.
             nlink = 2 + subdirs[row] if count or ino in roots or ino not in state.orphans else 0
             parent = 0 if ino in roots or not nlink else parents[row]
         else:

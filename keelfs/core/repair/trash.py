@@ -60,6 +60,7 @@ def _repair_volume(planned: PlannedChanges, number: int, volume: Volume, own: se
     entry = directory.find(planned, volume.root, NAME)
     top = None if entry is None else planned.inode(entry.ino)
     known = codec.decode_trash(kept).ino if kept is not None else 0
+    # A user may own a directory of that name. It is the trash only if its flag or the volume's record says so.
     if top is None or not top.is_dir or not (top.flags & TRASH or top.ino == known):
         planned.delete(key)
         if ledger.settings.trash_days:
@@ -70,6 +71,7 @@ def _repair_volume(planned: PlannedChanges, number: int, volume: Volume, own: se
     days = ledger.settings.trash_days or (codec.decode_trash(kept).days if kept is not None else 1)
     planned.put(key, codec.encode_trash(top.ino, days))
     _own(planned, top.ino, IMMUTABLE | TRASH, own)
+    # The trash has three levels: hours, owners, removed inodes. Expiry and restoring parse their names, so each must be valid.
     for hour, name in _entries(planned, top.ino):
         _own(planned, hour, IMMUTABLE | TRASH, own)
         if not _HOUR.fullmatch(name):

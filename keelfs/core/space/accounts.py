@@ -337,12 +337,14 @@ class UsageAccounting:
         if not more:
             return
         cost = Cost(more, 0, 0)
+        # A new owner was charged the whole new cost above.
         if old.uid == new.uid and old.gid == new.gid:
             self._charge(new, cost, 1)
         if old.parent:
             self.add_to_directory(old.parent, cost)
         elif old.nlink > 1 and not old.is_dir:
             self._change_links(new)
+        # A removed file counts in a budget, which must follow its size. A file without `parent` may be an orphan.
         if old.flags & TRASHED or not old.parent:
             self.reweigh(new)
 

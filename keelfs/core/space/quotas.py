@@ -108,6 +108,7 @@ def room(account: KeptAccount, now_ns: int) -> Headroom:
     limits = account.limits
     if limits is None:
         return Headroom(None, None)
+    # A soft limit acts as a hard one once it has been exceeded for longer than the grace period. A limit of 0 means none.
     late = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
     size = _least(limits.bytes or None, (limits.soft_bytes or None) if late else None)
     inodes = _least(limits.inodes_max or None, (limits.soft_inodes or None) if late else None)

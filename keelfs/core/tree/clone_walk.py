@@ -157,6 +157,7 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
         elif cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN):
             attributes.append((key[9:], value))
             size += _WORK_BYTES + len(value)
+        # A piece must fit into a log entry. Further pieces carry only the inode's number and more of its contents.
         if size > PIECE_BYTES:
             yield piece._replace(xattrs=tuple(attributes), chunks=tuple(chunks))
             piece, size = ClonePiece(piece.number), 0
