@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final, Self
 from keelfs.api import names, xattrs
 from keelfs.api.entries import NO_CHANGES, new_times, stat_of
 from keelfs.api.errors import OsErrors
+from keelfs.api.file_handle import FileHandle
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import Paths
 from keelfs.api.runner import on_loop, runner
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
-from keelfs.base.tasks import result_of
 from keelfs.client.attr import size_of
 from keelfs.client.data.file_data import FILE_SIZE_MAX
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
@@ -75,7 +75,7 @@ class AsyncFile:
         self.ino = ino
         self.flags = flags
         self.position = 0
-        self._connection, self._client, self._fh = connection, client, fh
+        self._connection, self._client, self._handle = connection, client, FileHandle(client.files, ino, fh)
         self._runner = runner()
         self._kills_privileges = client.caller().uid != 0
         self.closed = False
@@ -123,12 +123,12 @@ class AsyncFile:
     async def pread(self, size: int, offset: int) -> bytes:
         """As os.pread. `size` -1: to the end. A long read fetches its blocks in parallel."""
         with OsErrors(self.name):
-            files = (await self._ready(reads=True, offset=offset)).files
+            handle = await self._ready(reads=True, offset=offset)
             if not 0 <= size <= _PART_BYTES:
-                left = max(size_of(await result_of(files.getattr(self.ino, self._fh))) - offset, 0)
+                left = max(size_of(await handle.getattr()) - offset, 0)
                 size = left if size < 0 else min(size, left)
             if size <= _PART_BYTES:
-                return b"".join(await result_of(files.read(self.ino, self._fh, offset, size)))
+                return b"".join(await handle.read_once(offset, size))
             whole = io.BytesIO(bytes(size))  # it lends these bytes as a buffer, and returns them without a copy
             with whole.getbuffer() as view:
                 _ask_for_huge_pages(view)
@@ -153,9 +153,9 @@ class AsyncFile:
 
         async def fill_part(at: int) -> None:
             nonlocal count
-            files = (await self._ready(reads=True, offset=offset)).files
+            handle = await self._ready(reads=True, offset=offset)
             end = count if at == last else min(at + _PART_BYTES, count)
-            for piece in await result_of(files.read(self.ino, self._fh, offset + at, end - at)) if at < end else ():
+            for piece in await handle.read_once(offset + at, end - at) if at < end else ():
                 view[at : at + len(piece)] = piece
                 at += len(piece)
             if at < end:
@@ -192,11 +192,11 @@ class AsyncFile:
         with OsErrors(self.name):
             rest = memoryview(data)
             while True:
-                files = (await self._ready(writes=True, offset=offset)).files
-                count = await result_of(files.write(self.ino, self._fh, offset, rest[:_PART_BYTES], self._kills_privileges))
+                handle = await self._ready(writes=True, offset=offset)
+                count = await handle.write_once(offset, rest[:_PART_BYTES], kill_privileges=self._kills_privileges)
                 offset, rest = offset + count, rest[count:]
                 if not rest:
-                    return files.known.files[self.ino].data.size if self.flags & os.O_APPEND else offset
+                    return handle.files.known.files[self.ino].data.size if self.flags & os.O_APPEND else offset
                 await asyncio.sleep(0)
 
     @on_loop
@@ -204,12 +204,10 @@ class AsyncFile:
         """Copy all of `source` to the start of this file. Files of one volume object share the data, as by copy_file_range."""
         size, at = (await source.stat()).st_size, 0
         with OsErrors(source.name, self.name):
-            client, other = await self._ready(writes=True), await source._ready(reads=True)
-            copy, count = partial(client.files.io.copy_range, source.ino, source._fh), size
+            handle, other = await self._ready(writes=True), await source._ready(reads=True)
             try:
-                while client is other and count and at < size:
-                    count = await copy(at, self.ino, self._fh, at, size - at, client.caller())
-                    at += count
+                if handle.files is other.files:
+                    at = await handle.share(0, other, 0, size, self._client.caller())
             except FsError as error:
                 if error.errno != errno.EOPNOTSUPP:
                     raise
@@ -220,7 +218,7 @@ class AsyncFile:
     async def stat(self) -> os.stat_result:
         """As os.fstat."""
         with OsErrors(self.name):
-            return stat_of(await result_of((await self._ready()).files.getattr(self.ino, self._fh)))
+            return stat_of(await (await self._ready()).getattr())
 
     @on_loop
     async def truncate(self, size: int | None = None) -> int:
@@ -228,31 +226,31 @@ class AsyncFile:
         size = self.position if size is None else size
         valid = FATTR_SIZE | (FATTR_KILL_SUIDGID if self._kills_privileges else 0)
         with OsErrors(self.name):
-            client = await self._ready(writes=True, offset=require_size(size))
-            allowed = client.caller()._replace(enforce=False)  # an open file keeps its rights
-            await shielded(client.files.setattr(self.ino, NO_CHANGES._replace(valid=valid, size=size), self._fh, allowed))
+            handle = await self._ready(writes=True, offset=require_size(size))
+            allowed = self._client.caller()._replace(enforce=False)  # an open file keeps its rights
+            await shielded(handle.setattr(NO_CHANGES._replace(valid=valid, size=size), allowed))
         return size
 
     @on_loop
     async def utime(self, times: tuple[float, float] | None = None, *, ns: tuple[int, int] | None = None) -> None:
         """As os.utime."""
         with OsErrors(self.name):
-            paths = Paths(await self._ready())
+            handle, paths = await self._ready(), Paths(self._client)
             paths.require_writable()
-            await shielded(paths.files.setattr(self.ino, new_times(times, ns), self._fh, paths.caller))
+            await shielded(handle.setattr(new_times(times, ns), paths.caller))
 
     @on_loop
     async def setxattr(self, attribute: AnyPath, value: bytes, flags: int = 0) -> None:
         """As os.setxattr."""
         with OsErrors(self.name):
-            paths = Paths(await self._ready())
-            await xattrs.put(paths, await result_of(paths.files.getattr(self.ino, self._fh)), attribute, value, flags)
+            handle, paths = await self._ready(), Paths(self._client)
+            await xattrs.put(paths, await handle.getattr(), attribute, value, flags)
 
     @on_loop
     async def fsync(self) -> None:
         """Make all data written so far durable, and visible to others."""
         with OsErrors(self.name):
-            await result_of((await self._ready()).files.fsync(self.ino, self._fh, False))
+            await (await self._ready()).fsync()
 
     @on_loop
     async def publish(self, path: AnyPath, *, replace: bool = True) -> None:
@@ -260,7 +258,8 @@ class AsyncFile:
         `replace`, an existing name is FileExistsError."""
         await self.fsync()
         with OsErrors(path):
-            await shielded(names.publish(Paths(await self._ready(writes=True)), self.ino, path, replace=replace))
+            await self._ready(writes=True)
+            await shielded(names.publish(Paths(self._client), self.ino, path, replace=replace))
 
     @on_loop
     async def close(self) -> None:
@@ -269,12 +268,8 @@ class AsyncFile:
             return
         self.closed = True
         if self.is_attached:
-            files = self._client.files
-            try:
-                with OsErrors(self.name):
-                    await result_of(files.flush(self.ino, self._fh, 0))
-            finally:
-                files.release(self.ino, self._fh)
+            with self._handle, OsErrors(self.name):
+                await self._handle.flush()
 
     def put_later(self, data: bytes, offset: int) -> None:
         """Write without waiting, in any thread. `close_later` comes after it."""
@@ -297,8 +292,8 @@ class AsyncFile:
         """Whether the handle belongs to the current session of this process."""
         return self._client is self._connection.current
 
-    async def _ready(self, *, reads: bool = False, writes: bool = False, offset: int = 0) -> Client:
-        """Check a call. After a fork, open the file in the child's session."""
+    async def _ready(self, *, reads: bool = False, writes: bool = False, offset: int = 0) -> FileHandle:
+        """Check a call, and return the handle for it. After a fork, open the file in the child's session."""
         if (reads and not self.readable()) or (writes and not self.writable()):
             raise io.UnsupportedOperation(f"File not open for {'reading' if reads else 'writing'}")
         if operator.index(offset) < 0:  # a float would damage the unstored data
@@ -307,15 +302,15 @@ class AsyncFile:
             if self.writable() and not self._connection.is_closed:
                 raise FsError(errno.EBADF, "only the process that has opened a file for writing can use it")
             client = await self._connection.client()
-            fh = await client.files.io.open_own(self.ino, os.O_DIRECT)
+            handle = FileHandle(client.files, self.ino, await client.files.io.open_own(self.ino, os.O_DIRECT))
             if self.closed or self._client is client:  # another call was faster
-                client.files.release(self.ino, fh)
+                handle.close()
             else:
-                self._client, self._fh, self._runner = client, fh, runner()
+                self._client, self._handle, self._runner = client, handle, runner()
         if self.closed:
             raise ValueError("I/O operation on closed file")
         self._client.files.check_lease()
-        return self._client
+        return self._handle
 
     async def __aenter__(self) -> Self:
         return self

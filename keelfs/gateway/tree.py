@@ -17,9 +17,10 @@ import os
 import stat
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final
 
 from keelfs.api.entries import batches
+from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.api.paths import Paths, is_directory
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
@@ -41,7 +42,6 @@ Names = tuple[bytes, ...]
 #: Gets the file that is about to be replaced or removed, or None, and raises to prevent that.
 Condition = Callable[[Attr | None], Awaitable[None]]
 
-PIECE_BYTES: Final = 1 << 20
 STAGED_S: Final = 60  # a hidden name of `link_over` that is older has been left by a crash
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
@@ -57,27 +57,18 @@ def is_name(name: bytes) -> bool:
     return name.isascii() or name.decode(errors="ignore").encode() == name
 
 
-class File:
-    """An open file. `attr` is from the open, or from the last `sync`. `size` includes appended bytes."""
+class File(FileHandle):
+    """A file that requests read or append to. `attr` is from the open or the last `sync`. `size` includes appended bytes."""
 
     def __init__(self, files: FileSystem, caller: Caller, attr: Attr, fh: int) -> None:
-        self._files, self._caller, self._fh = files, caller, fh
+        super().__init__(files, attr.ino, fh)
+        self._caller = caller
         self.attr = attr
         self.size = size_of(attr)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Also releases the lock. A file without a name is removed."""
-        self._files.release(self.attr.ino, self._fh)
-
-    async def read(self, offset: int, size: int) -> bytes:
-        """Exactly `size` bytes, at most PIECE_BYTES. ESTALE if a mount has changed the contents."""
-        data = b"".join(await result_of(self._files.read(self.attr.ino, self._fh, offset, size)))
+    async def read_exactly(self, offset: int, size: int) -> bytes:
+        """ESTALE if a mount has changed the contents."""
+        data = await self.read(offset, size)
         await self._require_unchanged()
         if len(data) != size:
             raise FsError(errno.ESTALE, "the file was shortened while it was read")
@@ -85,32 +76,22 @@ class File:
 
     async def pieces(self, start: int, stop: int) -> AsyncIterator[bytes]:
         for offset in range(start, stop, PIECE_BYTES):
-            yield await self.read(offset, min(PIECE_BYTES, stop - offset))
+            yield await self.read_exactly(offset, min(PIECE_BYTES, stop - offset))
 
     async def _require_unchanged(self) -> None:
-        if data_version_of(await self._stat()) != data_version_of(self.attr):
+        if data_version_of(await self.getattr()) != data_version_of(self.attr):
             raise FsError(errno.ESTALE, "the file was changed while it was read")
 
-    async def _stat(self) -> Attr:
-        return await result_of(self._files.getattr(self.attr.ino, self._fh))
-
     async def append(self, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
-            count = await result_of(self._files.write(self.attr.ino, self._fh, self.size, rest[:PIECE_BYTES], False))
-            self.size += count
-            rest = rest[count:]
+        await self.write(self.size, data)
+        self.size += len(data)
 
     async def append_from(self, source: File, start: int, stop: int) -> None:
         """Share the blocks of a range. Only if the servers refuse that, copy the bytes."""
         try:
-            while start < stop:
-                places = (source.attr.ino, source._fh, start, self.attr.ino, self._fh, self.size)
-                count = await self._files.copy_range(*places, stop - start, self._caller)
-                if not count:
-                    raise FsError(errno.ESTALE, "the file was shortened while it was copied")
-                start += count
-                self.size += count
+            if await self.share(self.size, source, start, stop - start, self._caller) < stop - start:
+                raise FsError(errno.ESTALE, "the file was shortened while it was copied")
+            self.size += stop - start
         except FsError as error:
             if error.errno != errno.EOPNOTSUPP:
                 raise
@@ -119,13 +100,13 @@ class File:
         await source._require_unchanged()
 
     async def sync(self) -> None:
-        await result_of(self._files.fsync(self.attr.ino, self._fh, False))
-        self.attr = await self._stat()
+        await self.fsync()
+        self.attr = await self.getattr()
 
     async def lock(self) -> None:
         """EAGAIN if it is locked. The lock is on the last possible byte, where it hinders few programs."""
-        wanted = LockRange(self._fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
-        await result_of(self._files.setlk(self.attr.ino, self._fh, wanted, wait=False))
+        wanted = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
+        await result_of(self.files.setlk(self.ino, self.fh, wanted, wait=False))
 
 
 class Tree:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from keelfs.api.file_handle import FileHandle
 from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.foreign.sources import Sources, is_of_keelfs
@@ -22,7 +23,7 @@ from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
 from keelfs.transfer.parallel import Start, Threads, completed, tasks
 from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
-from keelfs.transfer.tree import Open, Tree, mtime_of
+from keelfs.transfer.tree import Tree, mtime_of
 
 #: Each has about a dozen parts in memory.
 _LARGE_AT_ONCE: Final = 2
@@ -38,7 +39,7 @@ _KINDS: Final = {
 class _Contents:
     """Reads an open file from start to end, and fails if it changes meanwhile. `attr`: after it was opened."""
 
-    def __init__(self, tree: Tree, file: Open, attr: Attr, advance: Callable[[int], None]) -> None:
+    def __init__(self, tree: Tree, file: FileHandle, attr: Attr, advance: Callable[[int], None]) -> None:
         self._is_abandoned = False
         self._tree = tree
         self._file = file
@@ -54,7 +55,7 @@ class _Contents:
         if self._is_abandoned:
             raise Skipped("the export was interrupted")
         length = min(length, self._fields.size - self._offset)
-        data = await self._tree.read(self._file, self._offset, length)
+        data = await self._file.read(self._offset, length)
         if len(data) != length or (await self._tree.attributes(self._file)).fields.data_version != self._fields.data_version:
             raise Skipped("the file changed during the export")
         self._offset += length
@@ -146,7 +147,7 @@ class Export:
 
     async def _upload(self, ino: int, key: str) -> int:
         """Returns the size."""
-        async with self._tree.reading(ino) as file:
+        with await self._tree.open(ino) as file:
             attr = await self._tree.attributes(file)
             contents, size = _Contents(self._tree, file, attr, self._report.advance), attr.fields.size
             if size <= uploads.PART_BYTES:

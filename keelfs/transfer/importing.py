@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Final
 
+from keelfs.api.file_handle import FileHandle
 from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
 from keelfs.objects.object_store import ObjectMissing
@@ -21,7 +22,7 @@ from keelfs.transfer.keys import Clashes, names_of
 from keelfs.transfer.packs import FILES_MAX, Packs
 from keelfs.transfer.parallel import Start, Threads, completed, tasks
 from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
-from keelfs.transfer.tree import Open, Tree, mtime_of
+from keelfs.transfer.tree import Tree, mtime_of
 
 PART_BYTES: Final = 8 << 20
 _REPLACED: Final = "the object was replaced during the import; repeat the command"
@@ -130,7 +131,7 @@ class Import:
         if not self._options.dry_run:
             # A private file stays private.
             mode = existing.fields.mode & 0o777 if existing is not None and stat.S_ISREG(existing.fields.mode) else 0o666
-            async with self._tree.unnamed(parent, mode) as file:
+            with await self._tree.unnamed(parent, mode) as file:
                 if isinstance(choice, Pinned):
                     await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
                     mtime_ns = choice.mtime_ns
@@ -161,7 +162,7 @@ class Import:
         self._report.advance(length)
         return data, seen
 
-    async def _copy(self, found: Foreign, file: Open) -> int:
+    async def _copy(self, found: Foreign, file: FileHandle) -> int:
         """Returns the object's time. The parts are fetched in parallel but written in order, which gives whole slices."""
         first: Foreign | None = None
 
@@ -176,7 +177,7 @@ class Import:
                 await asyncio.wait([before])
                 if before.cancelled() or before.exception() is not None:
                     return
-            await completed(self._tree.write(file, offset, data))
+            await completed(file.write(offset, data))
 
         async with tasks(self._parts) as start:
             last = None

@@ -10,10 +10,10 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Final, NamedTuple
+from collections.abc import AsyncGenerator
 
 from keelfs.api.entries import NO_CHANGES, batches
+from keelfs.api.file_handle import FileHandle
 from keelfs.api.paths import Paths, is_directory, umask
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
@@ -21,13 +21,6 @@ from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_MTIME
 from keelfs.config.target import IS_LINK
 from keelfs.transfer.parallel import completed
-
-_PIECE_BYTES: Final = 1 << 20
-
-
-class Open(NamedTuple):
-    ino: int
-    fh: int
 
 
 def mtime_of(attr: Attr) -> int:
@@ -94,51 +87,26 @@ class Tree:
                     if (attr := item.attr or await self.find(directory.ino, item.name)) is not None:
                         yield item.name, attr
 
-    async def attributes(self, file: Open) -> Attr:
+    async def attributes(self, file: FileHandle) -> Attr:
         self._files.check_lease()
-        return await result_of(self._files.getattr(file.ino, file.fh))
+        return await file.getattr()
 
-    @contextlib.asynccontextmanager
-    async def reading(self, ino: int) -> AsyncIterator[Open]:
-        file = Open(ino, (await self._files.open(ino, os.O_RDONLY, self._caller)).fh)
-        try:
-            yield file
-        finally:
-            self._files.release(*file)
+    async def open(self, ino: int) -> FileHandle:
+        """For reading."""
+        return FileHandle(self._files, ino, (await self._files.open(ino, os.O_RDONLY, self._caller)).fh)
 
-    async def read(self, file: Open, offset: int, length: int) -> bytes:
-        """Fewer bytes only if the file is shorter."""
-        pieces: list[bytes] = []
-        for at in range(offset, offset + length, _PIECE_BYTES):
-            pieces += map(bytes, await result_of(self._files.read(*file, at, min(_PIECE_BYTES, offset + length - at))))
-        return b"".join(pieces)
-
-    @contextlib.asynccontextmanager
-    async def unnamed(self, parent: int, mode: int) -> AsyncIterator[Open]:
+    async def unnamed(self, parent: int, mode: int) -> FileHandle:
         """A new file. Unless it is published, the server removes it, also after a crash."""
         attr, opened = await completed(self._files.tmpfile(parent, mode, self._umask, os.O_RDWR, self._caller))
-        try:
-            yield Open(attr.ino, opened.fh)
-        finally:
-            self._files.release(attr.ino, opened.fh)
+        return FileHandle(self._files, attr.ino, opened.fh)
 
-    async def write(self, file: Open, offset: int, data: bytes) -> None:
-        view, at = memoryview(data), 0
-        while at < len(view):  # a write is short just below a quota
-            at += await result_of(self._files.write(*file, offset + at, view[at : at + _PIECE_BYTES], False))
-
-    async def share(self, source: Open, offset: int, length: int, file: Open) -> None:
+    async def share(self, source: FileHandle, offset: int, length: int, file: FileHandle) -> None:
         """Make a range of `source` the contents of an empty file, without copying data."""
-        at = 0
-        while at < length:
-            count = await self._files.copy_range(*source, offset + at, *file, at, length - at, self._caller)
-            if not count:
-                raise FsError(errno.EIO, "written data was lost")
-            at += count
+        if await file.share(0, source, offset, length, self._caller) < length:
+            raise FsError(errno.EIO, "written data was lost")
 
-    async def publish(self, file: Open, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
+    async def publish(self, file: FileHandle, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
         """Store an unnamed file, and give it its time and then its name."""
-        files, caller = self._files, self._caller
-        await result_of(files.fsync(*file, False))
-        await files.setattr(file.ino, NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), file.fh, caller)
-        await (files.link_over if replace else files.link)(file.ino, parent, name, caller)
+        await file.fsync()
+        await file.setattr(NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), self._caller)
+        await (self._files.link_over if replace else self._files.link)(file.ino, parent, name, self._caller)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -127,7 +127,7 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
         | ({"LastModified": datetime.fromtimestamp(second, UTC)} if second else {})
         for at, second in enumerate(seconds)
     ]
-    tree.find.return_value = None
+    tree.find.return_value, tree.unnamed.return_value = None, nullcontext(mock.AsyncMock())
     with mock.patch("keelfs.objects.foreign.bucket.connect", return_value=(None, client)):
         bucket = ForeignBucket(Bucket.of("s3://lake"))
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)

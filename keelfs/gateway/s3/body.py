@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Final
 import anycrc
 import google_crc32c
 
+from keelfs.api.file_handle import PIECE_BYTES
 from keelfs.gateway.record import CHECKSUM
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.request import number
 from keelfs.gateway.s3.signature import UNSIGNED
-from keelfs.gateway.tree import PIECE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping

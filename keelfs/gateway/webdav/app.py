@@ -14,10 +14,10 @@ from wsgidav.error_printer import ErrorPrinter
 from wsgidav.request_resolver import RequestResolver
 from wsgidav.wsgidav_app import WsgiDAVApp
 
+from keelfs.api.file_handle import PIECE_BYTES
 from keelfs.base.errors import FsError
 from keelfs.base.log import quiet_library
 from keelfs.gateway.serving import respond
-from keelfs.gateway.tree import PIECE_BYTES
 from keelfs.gateway.webdav.checks import is_utf8
 from keelfs.gateway.webdav.provider import Provider, status_of
 

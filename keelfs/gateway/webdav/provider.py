@@ -300,7 +300,7 @@ class _Reader:
     async def _read(self, size: int) -> bytes:
         """WsgiDAV would send its error page as a part of the file."""
         try:
-            return await self._file.read(self._offset, size)
+            return await self._file.read_exactly(self._offset, size)
         except FsError as error:
             log.warning("a download was cut off", path=self._scope["path"], why=str(error))
             break_off(self._scope)

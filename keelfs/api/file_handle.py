@@ -1,0 +1,76 @@
+"""The one wrapper of an open file. The Python API, the gateways and transfers all read and write through it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import Final, Self
+
+from keelfs.base.tasks import result_of
+from keelfs.client.attr import Attr
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import Buffer, Caller, Changes
+
+#: `read` and `write` ask the file system for this much at a time, as the kernel does.
+PIECE_BYTES: Final = 1 << 20
+
+
+class FileHandle:
+    """Owns a handle of the file system. Use it on the client's event loop. It has no position, and raises FsError."""
+
+    def __init__(self, files: FileSystem, ino: int, fh: int) -> None:
+        self.files, self.ino, self.fh = files, ino, fh
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the handle and its locks, without waiting for written data. A file without a name is removed."""
+        self.files.release(self.ino, self.fh)
+
+    def getattr(self) -> Awaitable[Attr]:
+        return result_of(self.files.getattr(self.ino, self.fh))
+
+    async def setattr(self, changes: Changes, caller: Caller) -> None:
+        await self.files.setattr(self.ino, changes, self.fh, caller)
+
+    def read_once(self, offset: int, size: int) -> Awaitable[Sequence[Buffer]]:
+        """One request. The buffers hold fewer than `size` bytes only at the end of the file."""
+        return result_of(self.files.read(self.ino, self.fh, offset, size))
+
+    async def read(self, offset: int, size: int) -> bytes:
+        """`size` bytes, fewer only at the end of the file."""
+        end = offset + size
+        pieces = [b"".join(await self.read_once(at, min(PIECE_BYTES, end - at))) for at in range(offset, end, PIECE_BYTES)]
+        return b"".join(pieces)
+
+    def write_once(self, offset: int, data: memoryview, *, kill_privileges: bool = False) -> Awaitable[int]:
+        """One request. Returns the number of bytes written, which falls short just below a quota."""
+        return result_of(self.files.write(self.ino, self.fh, offset, data, kill_privileges))
+
+    async def write(self, offset: int, data: bytes) -> None:
+        """Write all of `data`."""
+        view, at = memoryview(data), 0
+        while at < len(view):
+            at += await self.write_once(offset + at, view[at : at + PIECE_BYTES])
+
+    async def share(self, offset: int, source: FileHandle, start: int, size: int, caller: Caller) -> int:
+        """Put `size` bytes of `source`, from `start`, at `offset` without copying data. Both need the same file system.
+
+        Returns the number of bytes, fewer only at the end of `source`. EOPNOTSUPP if the servers refuse to share blocks."""
+        done = 0
+        while done < size:
+            places = (source.ino, source.fh, start + done, self.ino, self.fh, offset + done)
+            if not (count := await self.files.copy_range(*places, size - done, caller)):
+                break
+            done += count
+        return done
+
+    def flush(self) -> Awaitable[None]:
+        """Store the written data, as close(2) does."""
+        return result_of(self.files.flush(self.ino, self.fh, 0))
+
+    def fsync(self) -> Awaitable[None]:
+        return result_of(self.files.fsync(self.ino, self.fh, False))
