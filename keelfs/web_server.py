@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import select
 import signal
@@ -111,10 +110,10 @@ def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Co
     return config
 
 
-def serve(app: Starlette, listening: socket.socket, cert: Path | None, key: Path | None, ready: Callable[[], None]) -> None:
-    """Serve until SIGTERM or Ctrl-C; with a certificate, HTTPS. Raises ClientError."""
-    config = configure(app, cert, key)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # uvicorn raises the signal again when it has stopped
-    with contextlib.suppress(KeyboardInterrupt):
-        ready()
-        asyncio.run(uvicorn.Server(config).serve([listening]))
+async def serve(config: uvicorn.Config, listening: socket.socket, ready: Callable[[], None] = lambda: None) -> None:
+    """Serve until SIGTERM or Ctrl-C. `ready` is called as soon as these signals stop the server gracefully."""
+    server = uvicorn.Server(config)
+    for number in (signal.SIGTERM, signal.SIGINT):  # uvicorn raises the signal again when it has stopped
+        signal.signal(number, lambda *_: setattr(server, "should_exit", True))
+    ready()
+    await server.serve([listening])

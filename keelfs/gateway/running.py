@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from keelfs import web_server
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
 from keelfs.base import descriptor_limit
@@ -89,7 +90,7 @@ async def run(
         await tenants.start()
         async with asyncio.TaskGroup() as tasks:
             following = tasks.create_task(tenants.run())
-            await serving.serve(config, listening, ready)
+            await web_server.serve(config, listening, ready)
             following.cancel()
     finally:
         await tenants.close()

@@ -1,11 +1,10 @@
-"""Runs a gateway under uvicorn, with the limits that keep slow and idle clients from using up its connections."""
+"""Configures uvicorn for a gateway, with the limits that keep slow and idle clients from using up its connections."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import errno
-import signal
 from typing import TYPE_CHECKING, Final
 
 import h11
@@ -17,8 +16,7 @@ from keelfs.client.group.listener import raise_descriptor_limit
 from keelfs.web_server import http_config
 
 if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
     from pathlib import Path
 
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -174,12 +172,3 @@ def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Conf
     config = http_config(_guarded(app), _Connection, cert, key, stop_s=STOP_S + 2)
     config.timeout_keep_alive = int(SILENCE_S)
     return config
-
-
-async def serve(config: uvicorn.Config, listening: socket.socket, ready: Callable[[], None]) -> None:
-    """Serve until SIGTERM or Ctrl-C. Requests under way get STOP_S to finish."""
-    server = uvicorn.Server(config)
-    for number in (signal.SIGTERM, signal.SIGINT):  # uvicorn raises the signal again when it has stopped
-        signal.signal(number, lambda *_: setattr(server, "should_exit", True))
-    ready()
-    await server.serve([listening])

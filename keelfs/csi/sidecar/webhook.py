@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import signal
 import ssl
 import time
 from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
@@ -67,12 +65,10 @@ async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s:
     config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     certificate = Certificate(api, config.ssl)
     await _refresh(certificate)
-    signal.signal(signal.SIGTERM, lambda *_: None)  # uvicorn raises the signal again when it has stopped
     with web_server.on_port(host, port) as listening:
         async with asyncio.TaskGroup() as group:
             chores = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
-            _log.info("serving", port=port)
-            await uvicorn.Server(config).serve([listening])
+            await web_server.serve(config, listening, lambda: _log.info("serving", port=port))
             for chore in chores:
                 chore.cancel()
 

@@ -53,6 +53,8 @@ def dashboard(
 ) -> None:
     """Serve a web dashboard of a cluster, and print a link that logs you in. Ctrl-C ends it."""
     extras.require("dashboard")
+    import asyncio
+
     from keelfs import web_server
     from keelfs.dashboard.app import Dashboard, Options
     from keelfs.dashboard.clients import Clients
@@ -63,7 +65,8 @@ def dashboard(
     clients = Clients(addresses, tls, insecure=site.insecure)
     if behind is not None:
         options = Options(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
-        web_server.serve(Dashboard(clients, options).app, web_server.behind_server(behind), None, None, lambda: None)
+        config = web_server.configure(Dashboard(clients, options).app, None, None)
+        asyncio.run(web_server.serve(config, web_server.behind_server(behind)))
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
@@ -77,7 +80,7 @@ def dashboard(
             _announce(origin, made.logins, tls, allow_actions)
             Ready(ready_fd).tell()
 
-        web_server.serve(made.app, listening, cert, key, ready)
+        asyncio.run(web_server.serve(web_server.configure(made.app, cert, key), listening, ready))
 
 
 def _observer(namespace: str) -> Observer:
