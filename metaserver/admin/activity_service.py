@@ -10,6 +10,7 @@ import errno
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
+from keelfs import __version__
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.access.grant import Role
@@ -19,7 +20,7 @@ from keelfs.core.inode.usage import ledger
 from keelfs.metaserver.activity import directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
-from keelfs.metaserver.admin import hints, status
+from keelfs.metaserver.admin import hints
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.hints import Seen
 from keelfs.metaserver.admin.refusals import AdminPortService, answering
@@ -186,7 +187,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     async def _mounts(self, leader_state: LeaderState, volume: int, number: int = 0) -> AsyncIterator[Seen]:
         """The sessions of a volume, or of ALL. `number`: only this one."""
-        now_s, version, ttl_s = self._resources.clock(), status.version(), leader_state.sessions.ttl_s
+        now_s, version, ttl_s = self._resources.clock(), __version__, leader_state.sessions.ttl_s
         sessions = [one for one in leader_state.streams.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
         async for one in paced(sessions):
             yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s)

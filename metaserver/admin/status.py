@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-import importlib.metadata
 import itertools
 import os
 import time
@@ -13,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from keelfs import __version__
 from keelfs.base.paced import paced
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import formats, succession
@@ -37,15 +36,6 @@ if TYPE_CHECKING:
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
 _PAGE: Final = 1000
-
-
-@functools.cache
-def version() -> str:
-    """The version of the installed distribution."""
-    try:
-        return importlib.metadata.version("keelfs")
-    except importlib.metadata.PackageNotFoundError:
-        return "0+source"
 
 
 def rss_bytes() -> int:
@@ -120,7 +110,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
     if fence is not None:
         reason = succession.text(fence)
     told = admin_pb2.StatusReply(
-        version=version(),
+        version=__version__,
         format=_format(store),
         format_newest=formats.NEWEST,
         time_ns=resources.time.clock_ns(),

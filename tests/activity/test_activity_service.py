@@ -9,13 +9,13 @@ import math
 import pytest
 
 from bench.sessions.reports import latency
+from keelfs import __version__
 from keelfs.admin.node import certificate_use
 from keelfs.core.access.grant import Role
 from keelfs.core.model import Session
 from keelfs.metaserver.activity import history
 from keelfs.metaserver.activity.mount_reports import Moment, Sums
 from keelfs.metaserver.admin import hints
-from keelfs.metaserver.admin.status import version
 from keelfs.metaserver.lease import table
 from keelfs.metaserver.serving import leader_activity
 from keelfs.metaserver.serving.leader_activity import Load
@@ -211,7 +211,7 @@ TROUBLES = {
 def test_each_rule_applies_to_its_trouble_alone(cause):
     session = LiveSession(Session(1, 1, 1, b"", "client", 0, 0), 100.0, awaited=False)
     session.slow_recall = (10.0, 3.0)
-    seen = hints.Seen(session, Moment(version=version()), HEALTHY, 101.0, version(), 60.0)
+    seen = hints.Seen(session, Moment(version=__version__), HEALTHY, 101.0, __version__, 60.0)
     leader = hints.Leader(Load(20, 5, 100, 0.1), 10, 100, statistics=True)
     seen, leader = (one._replace(**{k: v for k, v in TROUBLES[cause].items() if k in one._fields}) for one in (seen, leader))
     found = [*hints.about_mounts(hints.findings(seen), str), *hints.about_leader(leader)]
