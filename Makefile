@@ -5,6 +5,8 @@ BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
 # The tests that create volumes and mount them. The durability does not matter to the others.
 MOUNTING := keelfs integration fuse pairs fsck jepsen monitoring dashboard activity ecosystem api gateway transfer test_docs_examples.py
+VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
+IMAGE  ?= localhost/keelfs:$(VERSION)
 PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 
 .PHONY: help dist setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
@@ -52,8 +54,10 @@ dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 soak: setup-dev  ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak
 
-image: setup     ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it
-	$(BIN)/python -m images $(if $(IMAGE),--name "$(IMAGE)")
+image:           ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
+	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)
+	mkdir -p dist
+	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
 
 kubernetes: setup-dev ## all tests on a real Kubernetes, which they start; needs root and micromamba
 	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes

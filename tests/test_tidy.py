@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("keelfs", "metaserver", "raft", "protos", "fuseclient")
-TOOLS = ("bench", "jepsen", "images")  # that nothing of the product may import
+TOOLS = ("bench", "jepsen")  # that nothing of the product may import
 MODULES = sorted(
     path
     for package in (*PACKAGES, *TOOLS)

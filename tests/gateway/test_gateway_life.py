@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -18,14 +19,14 @@ from urllib.parse import quote
 import pytest
 import yaml
 
-from images.recipe import ENVIRONMENT, NAME, USER, keelfs_image
 from keelfs.gateway.serving import HEALTH
 from keelfs.protos import meta_pb2 as pb
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, connect
+from tests.debian import run
 from tests.gateway.site import PART, SECRET, Gateway, Keys, everything_in, login, refused, upload_parts
 from tests.integration.object_servers import CREDENTIALS
-from tests.kubernetes.harness.containers import LAYERS
+from tests.kubernetes.harness.containers import KEELFS, USER, keelfs_image
 from tests.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -36,7 +37,7 @@ POD = DEPLOYMENT["spec"]["template"]
 
 def test_the_parts_of_the_kubernetes_example_fit_together() -> None:
     probe, [port] = CONTAINER["readinessProbe"]["httpGet"], SERVICE["spec"]["ports"]
-    assert (CONTAINER["image"], CONTAINER["securityContext"]["runAsUser"], probe["path"]) == (NAME, USER, HEALTH)
+    assert (CONTAINER["image"], CONTAINER["securityContext"]["runAsUser"], probe["path"]) == (KEELFS, USER, HEALTH)
     assert f"--listen=0.0.0.0:{probe['port']}" in CONTAINER["args"]
     assert port["targetPort"] == probe["port"]
     assert SERVICE["spec"]["selector"] == DEPLOYMENT["spec"]["selector"]["matchLabels"] == POD["metadata"]["labels"]
@@ -57,14 +58,22 @@ def presigned(home: Path, count: int = 1, *options: object, **variables: str) ->
         yield cluster
 
 
+@pytest.fixture
+def container() -> Iterator[str]:
+    """The name of a container of buildah, with the files of the image."""
+    with keelfs_image() as image:
+        name = run("buildah", "from", image).strip()
+    yield name
+    run("buildah", "rm", name)
+
+
 @pytest.mark.soak
 @pytest.mark.fuse
 @pytest.mark.parametrize("protocol", ["s3", "webdav"])
-def test_the_image_runs_the_kubernetes_example(protocol: str, home: Path) -> None:
+def test_the_image_runs_the_kubernetes_example(protocol: str, container: str, home: Path) -> None:
     """In the image's files, as its user and without /dev/fuse, but without Kubernetes."""
-    (root := home / "image").mkdir()
-    for layer in keelfs_image(LAYERS, home).layers:
-        subprocess.run(["tar", "-xf", layer.path, "-C", root], check=True)
+    root = Path(run("buildah", "mount", container).strip())
+    variables = json.loads(run("buildah", "inspect", container))["OCIv1"]["config"]["Env"]
     with presigned(home) as cluster:
         (top := cluster.mount("mnt") / "analytics").mkdir()
         os.chown(top, USER, USER)
@@ -84,7 +93,7 @@ def test_the_image_runs_the_kubernetes_example(protocol: str, home: Path) -> Non
         gateway = Gateway(keys)
         changes = {"$(SERVERS)/main": f"{cluster.address}/test", "0.0.0.0:7440": f"127.0.0.1:{gateway.port}", "s3": protocol}
         words = [re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], word) for word in CONTAINER["args"]]
-        env = dict(one.split("=") for one in ENVIRONMENT) | {
+        env = dict(one.split("=") for one in variables) | {
             one["name"]: one["value"] for one in CONTAINER["env"] if "value" in one
         }
         with subprocess.Popen(

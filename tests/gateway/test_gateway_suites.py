@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from images.sources import debian_files
+from tests import debian
 from tests.gateway.site import SECRET, Gateway, Keys, everything_in
 from tests.kubernetes.harness.programs import CACHE
 
@@ -84,9 +84,7 @@ def test_s3_tests_fails_in_the_documented_cases_only(file: str, keys: Keys, home
 
 
 def test_litmus_fails_in_the_documented_cases_only(keys: Keys, folder: Path, home: Path) -> None:
-    for name, file in debian_files(["litmus", "libneon27-gnutls"]).items():
-        (home / name).parent.mkdir(parents=True, exist_ok=True)
-        (home / name).symlink_to(file.link) if file.link else (home / name).write_bytes(file.data)
+    debian.unpack(("litmus", "libneon27-gnutls"), home)
     [library], [basic] = home.glob("usr/lib/*/libneon-gnutls.so.27"), home.glob("usr/**/litmus/basic")
     said = ""
     with Gateway(keys, "webdav") as gateway:

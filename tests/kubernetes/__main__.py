@@ -35,7 +35,8 @@ def _kept() -> Kubernetes:
 
 
 def _reload(cluster: Kubernetes, values: str = "{}") -> None:
-    cluster.load(containers.build(cluster.site.directory))
+    containers.build(cluster.images)
+    cluster.load_images()
     release = Release(cluster)
     for kind in ("deployment", "daemonset"):
         for item in release.namespace.list(kind):

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import yaml
 
-from images.recipe import NAME, VERSION
 from keelfs import __version__
 from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, manifests, rendered
+from tests.kubernetes.harness.containers import KEELFS
 from tests.kubernetes.harness.site import ROOT
 
 pytestmark = pytest.mark.usefixtures("machine")
@@ -31,8 +31,8 @@ def test_the_plain_manifests_are_what_the_chart_gives() -> None:
 
 def test_chart_image_and_program_have_one_version() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert chart["version"] == chart["appVersion"] == VERSION == __version__
-    assert f"image: {NAME}\n" in MANIFESTS.read_text()
+    assert chart["version"] == chart["appVersion"] == __version__
+    assert f"image: {KEELFS}\n" in MANIFESTS.read_text()
 
 
 def test_the_reference_names_every_value() -> None:

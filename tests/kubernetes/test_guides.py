@@ -7,7 +7,6 @@ that a reader must replace are replaced. The image goes through a real registry.
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -38,15 +37,9 @@ def blocks_of(guide: str) -> list[Block]:
 
 
 def checkout(place: Path) -> Path:
-    """One in which `make setup` has nothing to do, and `make image` finds the cached layers."""
-    for name in ("Makefile", "pyproject.toml", "requirements.lock", ".ci", "images", "packaging"):
+    """One in which `make image` may write."""
+    for name in ("Makefile", "keelfs", "packaging"):
         (place / name).symlink_to(ROOT / name)
-    (place / "build").mkdir()
-    (place / "build/image").symlink_to(containers.LAYERS)
-    (place / ".venv").mkdir()
-    for name in ("bin", "lib", "pyvenv.cfg"):
-        (place / ".venv" / name).symlink_to(Path(sys.prefix, name))
-    (place / ".venv/.runtime").touch()
     return place
 
 
@@ -60,7 +53,7 @@ def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
 @pytest.mark.soak
 def test_a_reader_can_follow_both_guides(own_kubernetes: Kubernetes, home: Path) -> None:
     site = own_kubernetes.site
-    start = f"exec 2>&1; cd {checkout(home)}; PATH=$PATH:{registry.start(site)}\n"
+    start = f"exec 2>&1; cd {checkout(home)}; export BASE=mmdebstrap; PATH=$PATH:{registry.start(site)}\n"
     for guide in GUIDES:
         blocks = blocks_of(guide)
         script = start + "".join(f"echo; echo '{_MARK}{block.name}'\n{block.script}" for block in blocks)

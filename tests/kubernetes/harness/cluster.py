@@ -11,12 +11,11 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from images.archive import Image, write_archive
 from tests.kubernetes.harness import containers, control_plane, linux, programs
 from tests.kubernetes.harness.api import Api, Json, Refused
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
@@ -58,17 +57,16 @@ class Kubernetes:
         """The API server's audit events so far, without those of the tests and the control plane. A watch has two stages."""
         return [json.loads(line) for line in (self.site.directory / "audit.json").read_text().split("\n")[:-1]]
 
-    def load(self, images: Sequence[Image]) -> None:
-        """Give every node these images. Pods that run keep their old ones."""
-        record = self.site.directory / "layers"
-        loaded = record.read_text().split() if record.exists() else []
-        archive = self.site.directory / "images.tar"
-        write_archive(images, archive, without=loaded)
+    @property
+    def images(self) -> Path:
+        """The archive that `containers.build` writes, and `load_images` reads."""
+        return self.site.directory / "images.tar"
+
+    def load_images(self) -> None:
+        """Give every node the images. Pods that run keep their old ones."""
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda node: node.load(archive), self.nodes.values()))
-        archive.unlink()
-        # Not the last layers: containerd deletes one when a newer image takes its name.
-        record.write_text("\n".join({*loaded, *(layer.digest for image in images for layer in image.layers[:2])}))
+            list(pool.map(lambda node: node.load(self.images), self.nodes.values()))
+        self.images.unlink()
 
     def wait_for_nodes(self) -> None:
         for name in self.nodes:
@@ -76,14 +74,15 @@ class Kubernetes:
 
     def start(self) -> None:
         with ThreadPoolExecutor() as pool:
-            images = pool.submit(containers.build, self.site.directory)
+            building = pool.submit(containers.build, self.images)
             programs.install()
             control_plane.write_credentials(self.site, self.nodes)
             control_plane.start_api_server(self.site)
             eventually(self._api_is_ready, "the API server")
             control_plane.start_controllers(self.site)
             list(pool.map(Node.power_on, self.nodes.values()))
-            self.load(images.result())
+            building.result()
+            self.load_images()
         self.namespace("kube-system").apply(*control_plane.DNS_SERVICE, _LOCAL_CLASS)
         for node in self.nodes.values():
             self.namespace().apply(*(_local_disk(node, number) for number in range(_DISKS_PER_NODE)))

@@ -1,54 +1,98 @@
-"""The images that every node has."""
+"""The images that every node has. buildah builds them, and caches their layers in its own storage."""
 
 from __future__ import annotations
 
-import dataclasses
+import contextlib
+import fcntl
 import re
 import shutil
-import tarfile
+import subprocess
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from images.archive import Image
-from images.layers import File, Layer, Tree, cached_layer
-from images.recipe import ENVIRONMENT, NAME, keelfs_image
-from images.sources import merged, run
+from keelfs import __version__
+from tests.debian import run
 from tests.kubernetes.harness.programs import CACHE
+from tests.kubernetes.harness.site import ROOT
 
-KEELFS: Final = NAME
+KEELFS: Final = f"localhost/keelfs:{__version__}"
 #: The same code in another image, for upgrades. Its containers have the variable IMAGE_TAG=next.
 KEELFS_NEXT: Final = "localhost/keelfs:next"
-#: busybox, python3 and _TOOLS. It runs as root, and sleeps until SIGTERM.
+#: Debian, python3 and _TOOLS. It runs as root, and sleeps until SIGTERM.
 WORKLOAD: Final = "localhost/workload:1"
 PAUSE: Final = "localhost/pause:1"
 
-LAYERS: Final = CACHE / "layers"
+USER: Final = 65532  # of the KeelFS image
+BUILD: Final = ("env", "BASE=mmdebstrap", ROOT / "packaging/build-image")
 _TOOLS: Final = ("fio", "git", "getfacl", "setfacl", "getfattr", "setfattr", "flock")
+#: The names in buildah's storage. They differ from those of `make image`, so the tests replace no image of the developer.
+_SYSTEM, _LATEST = "localhost/keelfs-test:system", "localhost/keelfs-test:latest"
+#: buildah's cache ignores the contents of a mount, so the step names the tools.
+_WORKLOAD: Final = f"""FROM {_SYSTEM}
+RUN --mount=type=bind,target=/tools cp -rn /tools/usr / && ls /usr/bin/{" /usr/bin/".join(_TOOLS)} \\
+    && ln -s git /usr/bin/git-upload-pack && ln -s git /usr/bin/git-receive-pack \\
+    && mkdir -p /usr/share/git-core/templates
+CMD ["sh", "-c", "trap exit TERM; sleep 2147483647 & wait"]
+"""
 
 
-def build(work: Path) -> list[Image]:
-    """All of them, with the code of this checkout. They share their first layer."""
-    keelfs = keelfs_image(LAYERS, work)
-    system = keelfs.layers[0]
-    tools = cached_layer(LAYERS, "tools", repr((_TOOLS, system.digest)).encode(), lambda: _tools(system))
-    idle = ["sh", "-c", "trap exit TERM; sleep 2147483647 & wait"]
-    return [
-        keelfs,
-        dataclasses.replace(keelfs, name=KEELFS_NEXT, settings={**keelfs.settings, "Env": [*ENVIRONMENT, "IMAGE_TAG=next"]}),
-        Image(WORKLOAD, (system, tools), {"Cmd": idle, "Env": ENVIRONMENT}),
-        Image(PAUSE, (system,), {"Cmd": ["/usr/bin/sleep", "2147483647"], "User": "65535:65535"}),
-    ]
+@contextlib.contextmanager
+def keelfs_image() -> Iterator[str]:
+    """Build the image of this checkout, and give its name in buildah's storage. Other checkouts wait meanwhile."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / "images.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        earlier = _id_of(_LATEST)
+        run(*BUILD, "--tag", _LATEST)
+        if earlier not in ("", _id_of(_LATEST)):  # or each change of the code would leave its layers behind
+            subprocess.run(["buildah", "rmi", earlier], capture_output=True, check=False)
+        yield _LATEST
 
 
-def _tools(system: Layer) -> Tree:
-    """This machine's own programs, and those of their libraries that the first layer lacks."""
-    programs = {name: Path(shutil.which(name, path="/usr/bin") or name) for name in _TOOLS}
-    with tarfile.open(system.path) as tar:
-        present = set(tar.getnames())
-    libraries = set(re.findall(r"=> (/\S+)", run("ldd", *programs.values()).decode()))
-    return (
-        {f"usr/bin/{name}": File(path.read_bytes(), 0o755) for name, path in programs.items()}
-        | {merged(path): File(Path(path).read_bytes()) for path in libraries if merged(path) not in present}
-        | {f"usr/bin/git-{name}": File(link="git") for name in ("upload-pack", "receive-pack")}
-        | {"usr/share/git-core/templates": File(mode=0o755, directory=True)}
-    )
+def build(archive: Path) -> None:
+    """Write all images to one OCI archive, with the code of this checkout. They share their first layers."""
+    with keelfs_image() as keelfs, tempfile.TemporaryDirectory(dir=archive.parent) as name:
+        layout, tools = Path(name, "layout"), Path(name, "tools")
+        run(*BUILD, "--target", "system", "--tag", _SYSTEM)
+        _copy_tools(tools)
+        images = {
+            KEELFS: keelfs,
+            KEELFS_NEXT: _derive(f"FROM {keelfs}\nENV IMAGE_TAG=next", tools),
+            WORKLOAD: _derive(_WORKLOAD, tools),
+            PAUSE: _derive(f'FROM {_SYSTEM}\nUSER 65535:65535\nCMD ["sleep", "2147483647"]', tools),
+        }
+        for image, source in images.items():
+            # buildah ignores --disable-compression for an OCI layout.
+            run(
+                "buildah",
+                "push",
+                "--quiet",
+                "--compression-format=gzip",
+                "--compression-level=0",
+                source,
+                f"oci:{layout}:{image}",
+            )
+        run("buildah", "rmi", images[KEELFS_NEXT])
+        run("tar", "-cf", archive, "-C", layout, ".")
+
+
+def _id_of(name: str) -> str:
+    """Empty if there is no such image."""
+    return subprocess.run(["buildah", "images", "--quiet", name], capture_output=True, text=True, check=False).stdout.strip()
+
+
+def _derive(containerfile: str, context: Path) -> str:
+    """Returns the ID of the image."""
+    options = ("--quiet", "--layers", "--timestamp=0", "--isolation=chroot", "--file=-")
+    return run("buildah", "build", *options, context, stdin=containerfile).split()[-1]
+
+
+def _copy_tools(into: Path) -> None:
+    """This machine's own programs, and their libraries. Installing their packages would take longer, and twice the space."""
+    programs = [f"/usr/bin/{name}" for name in _TOOLS]
+    for path in {*programs, *re.findall(r"=> (/\S+)", run("ldd", *programs))}:
+        target = into / "usr" / path.removeprefix("/usr").lstrip("/")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, target)

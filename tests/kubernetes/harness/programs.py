@@ -6,11 +6,10 @@ import fcntl
 import hashlib
 import os
 import shutil
-import subprocess
 from pathlib import Path
 from typing import Final
 
-from images.sources import debian_files
+from tests import debian
 
 CACHE: Final = Path(os.environ.get("KEELFS_TEST_CACHE", "/var/tmp/keelfs-test-cache"))
 _CONDA: Final = (
@@ -29,7 +28,7 @@ def why_not() -> str:
         return "root"
     if not os.path.exists("/dev/fuse"):
         return "/dev/fuse"
-    needed = ("micromamba", "apt-get", "ip", "iptables", "nsenter", "fio", "git", "setfacl")
+    needed = ("micromamba", "apt-get", "buildah", "mmdebstrap", "ip", "iptables", "nsenter", "fio", "git", "setfacl")
     return ", ".join(name for name in needed if not shutil.which(name))
 
 
@@ -41,12 +40,8 @@ def install() -> None:
         if (PREFIX / "complete").exists():
             return
         shutil.rmtree(PREFIX, ignore_errors=True)
-        command = ["micromamba", "create", "-y", "-q", "-p", str(PREFIX), "--override-channels", "-c", "conda-forge", *_CONDA]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, f"{' '.join(command)} failed:\n{done.stdout}{done.stderr}"
-        for name, file in debian_files(_DEBIAN).items():
-            if name.startswith("usr/bin/"):
-                program = PREFIX / name.removeprefix("usr/")
-                program.write_bytes(file.data)
-                program.chmod(0o755)
+        debian.run("micromamba", "create", "-y", "-q", "-p", PREFIX, "--override-channels", "-c", "conda-forge", *_CONDA)
+        debian.unpack(_DEBIAN, PREFIX / "debian")
+        for program in PREFIX.glob("debian/usr/bin/*"):
+            program.rename(PREFIX / "bin" / program.name)
         (PREFIX / "complete").touch()

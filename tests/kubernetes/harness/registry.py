@@ -6,13 +6,13 @@ import json
 from pathlib import Path
 from typing import Final
 
-from images.sources import debian_files
+from tests import debian
 from tests.kubernetes.harness.site import ADDRESS, Site
 
 NAME: Final = f"{ADDRESS}:5000"  # without TLS
 _PACKAGES: Final = ("docker-registry", "skopeo", "libgpgme11", "libassuan0", "libgpg-error0", "libdevmapper1.02.1")
 _SKOPEO: Final = """#!/bin/sh
-export LD_LIBRARY_PATH=$(echo {here}/usr/lib/*-linux-gnu)
+export LD_LIBRARY_PATH=$(echo {here}/usr/lib/*-linux-gnu):$(echo {here}/lib/*-linux-gnu)
 exec {here}/usr/bin/skopeo --insecure-policy --registries-conf={here}/registries.conf "$@"
 """
 
@@ -20,13 +20,7 @@ exec {here}/usr/bin/skopeo --insecure-policy --registries-conf={here}/registries
 def start(site: Site) -> Path:
     """Returns the directory of skopeo."""
     here = site.directory / "registry"
-    for name, file in debian_files(_PACKAGES).items():
-        (here / name).parent.mkdir(parents=True, exist_ok=True)
-        if file.link:
-            (here / name).symlink_to(file.link)
-        else:
-            (here / name).write_bytes(file.data)
-            (here / name).chmod(file.mode)
+    debian.unpack(_PACKAGES, here)
     settings = {"version": "0.1", "http": {"addr": NAME}, "storage": {"filesystem": {"rootdirectory": f"{here}/data"}}}
     (here / "config.yml").write_text(json.dumps(settings))
     (here / "registries.conf").write_text(f'[[registry]]\nlocation = "{NAME}"\ninsecure = true\n')
