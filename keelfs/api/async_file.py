@@ -68,7 +68,7 @@ class AsyncFile:
     all of their data or raise. Close the file to make the data durable and visible to others."""
 
     closed = True  # for `__del__`
-    _turn: asyncio.Lock | None = None
+    _order_lock: asyncio.Lock | None = None
 
     def __init__(self, connection: Connection, client: Client, name: AnyPath, ino: int, fh: int, flags: int) -> None:
         self.name = os.fspath(name)
@@ -273,17 +273,17 @@ class AsyncFile:
 
     def put_later(self, data: bytes, offset: int) -> None:
         """Write without waiting, in any thread. `close_later` comes after it."""
-        runner().start(partial(self._in_turn, partial(self._write_at, data, offset)))
+        runner().start(partial(self._in_order, partial(self._write_at, data, offset)))
 
-    async def _in_turn(self, work: Callable[[], Awaitable[object]]) -> None:
-        self._turn = self._turn or asyncio.Lock()
-        async with self._turn:
+    async def _in_order(self, work: Callable[[], Awaitable[object]]) -> None:
+        self._order_lock = self._order_lock or asyncio.Lock()
+        async with self._order_lock:
             await work()
 
     def close_later(self) -> None:
         """Close without waiting, in any thread."""
         if self._runner.is_current:
-            self._runner.start(partial(self._in_turn, self.close))
+            self._runner.start(partial(self._in_order, self.close))
         else:
             self.closed = True
 

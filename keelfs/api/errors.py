@@ -1,4 +1,4 @@
-"""The border at which the client's exceptions become those of the standard library."""
+"""The boundary at which the client's exceptions become those of the standard library."""
 
 from __future__ import annotations
 

@@ -131,7 +131,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "gateway": Lists("Serve a volume over S3 or WebDAV, without a mount."),
         "gateway s3": Runs("gateway.s3", _TLS_TOKEN_KEY),
         "gateway webdav": Runs("gateway.webdav", _TLS_TOKEN_KEY),
-        "csi": Lists("Run the parts of the Kubernetes driver. Only the Helm chart's pods do.", hidden=True),
+        "csi": Lists("Run the components of the CSI driver. Only the Helm chart's pods do.", hidden=True),
         "csi controller": Runs("csi.controller.controller"),
         "csi node": Runs("csi.node.node"),
         "csi setup": Runs("csi.meta.setup"),

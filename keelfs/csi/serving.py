@@ -136,7 +136,7 @@ class Identity(csi_pb2_grpc.IdentityServicer):
 
 
 class _Statuses(grpc.aio.ServerInterceptor):
-    """The border at which exceptions become status codes."""
+    """The boundary at which exceptions become status codes."""
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         handler, call = await continuation(handler_call_details), handler_call_details.method.rpartition("/")[2]

@@ -1,4 +1,4 @@
-"""A copy in memory of all objects of one kind, which one list and one watch keep current. Not for the node part."""
+"""A copy in memory of all objects of one kind, which one list and one watch keep current. Not for the CSI node plugin."""
 
 from __future__ import annotations
 

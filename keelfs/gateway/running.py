@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from keelfs import web_server
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
-from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import Access, TlsFiles
@@ -84,7 +83,6 @@ async def run(
     except (ValueError, OSError) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     app, tenants = _assemble(protocol, keys, own)
-    descriptor_limit.raised(serving.CONNECTIONS_MAX)
     config = serving.configure(app, *https)
     try:
         await tenants.start()

@@ -11,8 +11,8 @@ import h11
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from keelfs.base import descriptor_limit
 from keelfs.base.errors import FsError
-from keelfs.client.group.listener import raise_descriptor_limit
 from keelfs.web_server import http_config
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def is_gone(scope: Scope) -> bool:
     return bool(scope["state"]["transport"].is_closing())
 
 
-def break_off(scope: Scope) -> None:
+def abort_connection(scope: Scope) -> None:
     """After an error within a body, only the end of the connection can tell the client."""
     scope["state"]["transport"].abort()
 
@@ -168,7 +168,7 @@ def _guarded(app: ASGIApp) -> ASGIApp:
 
 def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Config:
     """With a certificate, for HTTPS. Raises ClientError."""
-    raise_descriptor_limit()  # the usual 1,024 would run out before CONNECTIONS_MAX
+    descriptor_limit.raised(CONNECTIONS_MAX)
     config = http_config(_guarded(app), _Connection, cert, key, stop_s=STOP_S + 2)
     config.timeout_keep_alive = int(SILENCE_S)
     return config

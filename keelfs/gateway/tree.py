@@ -114,7 +114,7 @@ class Tree:
         self._client, self._meta, self._files = client, client.meta, client.files
         self._terms = client.meta.terms
         self._paths = Paths(client)
-        self._turns: weakref.WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = weakref.WeakValueDictionary()
+        self._name_locks: weakref.WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = weakref.WeakValueDictionary()
 
     @property
     def _caller(self) -> Caller:
@@ -180,9 +180,9 @@ class Tree:
 
     async def open_path(self, names: Names) -> File | None:
         """None unless it is a file. Looks again if the file is replaced meanwhile."""
-        pauses = Pauses()
+        attempts = Attempts()
         while True:
-            await pauses.wait()
+            await attempts.wait()
             found = await self.find(names)
             with ignoring(*GONE):
                 return None if found is None or is_directory(found) else await self.open(found)
@@ -219,9 +219,9 @@ class Tree:
 
     async def publish(self, file: File, parent: Attr, name: bytes, condition: Condition) -> None:
         """Give a synced file its name in one step. EISDIR if something other than a file has the name."""
-        pauses = Pauses()
+        attempts = Attempts()
         while True:
-            await pauses.wait()
+            await attempts.wait()
             async with self._locked(parent, _valid(name)) as old:
                 session = self._meta.session_id
                 await condition(old)
@@ -251,10 +251,10 @@ class Tree:
     @contextlib.asynccontextmanager
     async def _locked(self, parent: Attr, name: bytes) -> AsyncIterator[Attr | None]:
         """The file that has the name, and keeps it against other gateways. None: the name is free, but not reserved."""
-        async with self._turns.setdefault((parent.ino, name), asyncio.Lock()):
-            pauses = Pauses()
+        async with self._name_locks.setdefault((parent.ino, name), asyncio.Lock()):
+            attempts = Attempts()
             while True:
-                await pauses.wait()
+                await attempts.wait()
                 old = await self._ask(parent, name)
                 if old is not None and not stat.S_ISREG(mode_of(old)):
                     raise FsError(errno.EISDIR, "a directory or a special file has this name")
@@ -297,7 +297,7 @@ class ignoring:
         return isinstance(error, FsError) and error.errno in self._numbers
 
 
-class Pauses:
+class Attempts:
     """The growing pauses before the attempts to change a file that others change too."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ DEPTH_MAX: Final = 32  # ElementTree writes a tree by recursion
 NAMESPACE_MAX: Final = 256  # a parser copies the namespace into each name
 
 
-def require_modest(xml: bytes | str) -> None:
+def require_within_limits(xml: bytes | str) -> None:
     """Raises ValueError."""
     nodes = depth = 0
 

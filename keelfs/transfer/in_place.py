@@ -64,11 +64,11 @@ class InPlace:
 
     async def decide(self, found: Foreign) -> Pinned | str:
         """The object, or why it must be copied. Raises ObjectStoreError after temporary errors."""
-        if why := self._objection(found):
+        if why := self._why_not(found):
             return why
         return await self._threads.run_with_retries(partial(self._pin, found))
 
-    def _objection(self, found: Foreign) -> str:
+    def _why_not(self, found: Foreign) -> str:
         objections = {
             "the volume is encrypted": self._settings.encryption is not None,
             "the volume uses presigned URLs": self._settings.data_access is DataAccess.PRESIGNED,

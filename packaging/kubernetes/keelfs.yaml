@@ -763,13 +763,13 @@ spec:
     resourceRules:
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, DELETE], resources: [pods]}
   matchConditions:
-    - name: node-part
+    - name: node-plugin
       expression: request.userInfo.username == 'system:serviceaccount:keelfs:keelfs-node'
   variables:
     - {name: deletes, expression: "request.operation == 'DELETE'"}
     - {name: pod, expression: "request.operation == 'DELETE' ? oldObject : object"}
   validations:
-    - message: the node part may create and delete only mount pods of its own node
+    - message: the CSI node plugin may create and delete only mount pods of its own node
       expression: >-
         [variables.pod.spec.?nodeName.orValue('')] == request.userInfo.extra['authentication.kubernetes.io/node-name']
         && variables.pod.metadata.name.startsWith('keelfs-mount-')

@@ -1,4 +1,4 @@
-"""The node part as a program, in a cluster whose objects are files and whose pods are processes: see node_scene.py.
+"""The CSI node plugin as a program, in a cluster whose objects are files and whose pods are processes: see node_scene.py.
 
 pods/NAME.json      a pod, with the number of its process      node.json      the node's metadata
 events              a line for each event                      secret.json    the node-stage Secret
@@ -30,7 +30,7 @@ Json = dict[str, Any]
 
 IMAGE: Final = "keelfs:1"
 MISSING_IMAGE: Final = "missing:1"
-_TIMES: Final = Times(stage_s=120, unstage_s=120, complain_s=1, usage_s=60, settings_s=0.1, chores_s=0.5)
+_TIMES: Final = Times(stage_s=120, unstage_s=120, report_s=1, usage_s=60, settings_s=0.1, maintenance_s=0.5)
 
 
 def runs(pid: int) -> bool:

@@ -1,4 +1,4 @@
-"""The node part on its socket, with real mounts of a real server. Requests have the shape that the kubelet gives them."""
+"""The CSI node plugin on its socket, with real mounts of a real server. Requests have the shape that the kubelet gives them."""
 
 from __future__ import annotations
 

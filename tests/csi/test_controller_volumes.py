@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from keelfs.csi import names
-from keelfs.csi.controller import ledger
+from keelfs.csi.controller import catalog
 from keelfs.csi.controller.tree import Tree
 from keelfs.csi.parameters import VolumeAttributes, quantity
 from keelfs.csi.secret import VOLUME_KEY
@@ -171,7 +171,7 @@ async def test_a_symbolic_link_in_the_path_is_not_followed(scene: Scene) -> None
         await scene.create("pvc-a", {"pathPattern": "${pvc.namespace}/${pvc.name}"})
 
 
-@pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", ledger.MARK), ("k8s/.csi/volumes/pvc-a", ledger.MADE)])
+@pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", catalog.MARK), ("k8s/.csi/volumes/pvc-a", catalog.MADE)])
 async def test_a_claim_is_recognized_after_a_pod_has_changed_its_mark_or_a_backup_its_inode(
     scene: Scene, path: str, note: bytes
 ) -> None:

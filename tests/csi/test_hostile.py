@@ -60,7 +60,7 @@ def test_a_mount_pod_gets_no_key_that_lies_in_the_ca_file(tmp_path: Path) -> Non
     host: Any = SimpleNamespace(name="node1", times=SimpleNamespace(token_s=60))
     state = StateDir(tmp_path / "state", os.geteuid())
     state.path.mkdir()
-    credentials.hand_to(state, tmp_path / "key", host, record)
+    credentials.write_for_pod(state, tmp_path / "key", host, record)
     assert (state.path / CA).read_text() == ca
 
 

@@ -1,4 +1,4 @@
-"""The life of a mount: its pods, its token, and what the node part does when they fail."""
+"""The life of a mount: its pods, its token, and what the CSI node plugin does when they fail."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
 
 
-def test_the_node_part_warms_up_and_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
+def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
     require_kernel()
     scene.kill_driver()
     scene.configure(cacheDirs=[str(scene.directory)])
@@ -161,7 +161,7 @@ def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_on
         keelfs(*words, env={**cluster.env, "KEELFS_KEY": keys})
 
     with_keys("format", url, "--store", cluster.store, keys=old)
-    with staging(cluster, home, chores_s=3600) as scene:
+    with staging(cluster, home, maintenance_s=3600) as scene:
         cluster.keelfs("grant", "add", scene.name, url)
         for more, where, why in (
             ({}, given, "lacks the encrypted volume's key"),

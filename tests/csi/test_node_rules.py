@@ -1,4 +1,4 @@
-"""Rare states of the node part, without mounts and processes."""
+"""Rare states of the CSI node plugin, without mounts and processes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from pathlib import Path
-from typing import Any
+from typing import cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -25,15 +25,38 @@ from keelfs.fuseclient.takeover.status import State, Status, write_status
 from tests.waiting import until
 
 
-@pytest.fixture
-def cluster() -> Any:
-    return AsyncMock(Cluster, namespace="keelfs")
+class FakeCluster:
+    """Holds the mount pods by name, in the order of their creation."""
+
+    namespace = "keelfs"
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, api.Json] = {"first": {"metadata": {"name": "first", "namespace": self.namespace}}}
+
+    async def pods(self, age_s: float = 0.0) -> list[api.Json]:
+        return list(self.by_name.values())
+
+    async def create_pod(self, pod: api.Json) -> None:
+        self.by_name[pod["metadata"]["name"]] = pod
+
+    async def delete_pod(self, name: str) -> None:
+        self.by_name.pop(name, None)
+
+    def owners(self) -> list[str]:
+        """The UIDs of the Nodes that own the pods."""
+        return [owner["uid"] for pod in self.by_name.values() for owner in pod["metadata"].get("ownerReferences", ())]
 
 
 @pytest.fixture
-def host(tmp_path: Path, cluster: Any) -> Host:
+def cluster() -> FakeCluster:
+    return FakeCluster()
+
+
+@pytest.fixture
+def host(tmp_path: Path, cluster: FakeCluster) -> Host:
     settings = NodeSettings(parameters={"mountImage": "keelfs:1"})
-    return Host("node1", tmp_path, tmp_path / "keys", tmp_path / "none", cluster, Times(complain_s=0), settings, {"uid": "old"})
+    paths = tmp_path, tmp_path / "keys", tmp_path / "none"
+    return Host("node1", *paths, cast("Cluster", cluster), Times(report_s=0), settings, {"uid": "old"})
 
 
 @pytest.fixture
@@ -55,14 +78,14 @@ def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
-    mount: node_mount.Mount, cluster: Any, fetch: Mock
+    mount: node_mount.Mount, cluster: FakeCluster, fetch: Mock
 ) -> None:
     with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
         running = asyncio.create_task(mount.run())
         await until(lambda: fetch.call_count > 1 or running.done())
-        cluster.delete_pod.assert_not_called()
+        assert list(cluster.by_name) == ["first"]
     await running
-    cluster.delete_pod.assert_called_once_with("first")
+    assert not cluster.by_name
 
 
 async def test_a_mount_outlives_a_failure_to_report_its_problem(
@@ -78,21 +101,18 @@ async def test_a_mount_outlives_a_failure_to_report_its_problem(
 
 
 async def test_a_new_pod_belongs_to_the_node_that_has_registered_again(
-    mount: node_mount.Mount, host: Host, cluster: Any
+    mount: node_mount.Mount, host: Host, cluster: FakeCluster
 ) -> None:
-    def owners() -> list[str]:
-        return [call.args[0]["metadata"]["ownerReferences"][0]["uid"] for call in cluster.create_pod.mock_calls]
-
     mount.credentials = Credentials.parse({"servers": "meta", "insecure": "true"})
     mount.record.volumes["a"] = Staged(staging_path="/staged", mode=1, path="")
     running = asyncio.create_task(mount.run())
-    await until(owners)
-    host.metadata, count = {"uid": "new"}, len(owners())
+    await until(lambda: cluster.owners() == ["old"])
+    host.metadata = {"uid": "new"}
     mount.record.pod_digest = ""  # it needs another pod
-    await until(lambda: len(owners()) > count)
+    await until(lambda: cluster.owners() == ["new"])
     mount.record.volumes.clear()
     await running
-    assert (owners()[0], owners()[-1]) == ("old", "new")
+    assert not cluster.by_name
 
 
 async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_the_api_server(
@@ -106,7 +126,7 @@ async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_t
     assert (kubelet.call_count, client.mock_calls) == (1, [])
 
 
-async def test_a_node_part_without_descriptors_pauses_before_it_offers_the_spare_again(
+async def test_a_node_plugin_without_descriptors_pauses_before_it_offers_the_spare_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries_s: list[float] = []

@@ -181,7 +181,7 @@ def test_other_users_cannot_pin_with_the_credentials_that_an_overlay_lends(site:
         subprocess.run(["umount", home / "merged"], check=True)
 
 
-def test_the_node_part_of_kubernetes_uses_the_same_requests(r: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_node_plugin_of_kubernetes_uses_the_same_requests(r: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert SIZES["other"] > PIECE_BYTES
     monkeypatch.delattr(child, "_READ_BYTES")  # it must not fall back to reading
     assert child.warm(str(r), ["other"]) == SIZES["other"]

@@ -1,4 +1,4 @@
-"""What the tests of the node part share: a claim's mount pods, and the processes in them."""
+"""What the tests of the CSI node plugin share: a claim's mount pods, and the processes in them."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
 
 
 def _check_that_a_node_is_confined(release: Release, mount_pod: Json) -> None:
-    """With the token of the node part on node1, which a compromised node has."""
+    """With the token of the CSI node plugin on node1, which a compromised node has."""
     [driver] = release.namespace.list("pod", "app.kubernetes.io/component=node", "spec.nodeName=node1")
     token = release.namespace.sh(driver["metadata"]["name"], "cat /var/run/secrets/kubernetes.io/serviceaccount/token")
 

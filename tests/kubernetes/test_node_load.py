@@ -1,4 +1,4 @@
-"""The requests of the node part to the API server, from the audit log. Run with `-s` to see the figures."""
+"""The requests of the CSI node plugin to the API server, from the audit log. Run with `-s` to see the figures."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NODE: Final = "node1"
 
 
 class Audit:
-    """Counts the requests of the node part on one node, and those with which its kubelet checks callers."""
+    """Counts the requests of the CSI node plugin on one node, and those with which its kubelet checks callers."""
 
     def __init__(self, release: Release) -> None:
         self._cluster = release.cluster
@@ -58,7 +58,7 @@ def test_a_node_with_a_hundred_pods_hardly_asks_the_api_server(release: Release,
 
     release.restart("daemonset/keelfs-node")
     let_pass(10, "the driver's requests are counted")
-    assert audit.since_last("the driver restarts, and does its hourly chores").total() <= CLAIMS + 8
+    assert audit.since_last("the driver restarts, and runs its hourly jobs").total() <= CLAIMS + 8
 
     namespace.kubectl("delete", "pods", "--all", "--wait=false")
     eventually(lambda: not release.namespace.list("pod", MOUNT_LABEL, f"spec.nodeName={_NODE}"), "the end of the mounts", 600)

@@ -210,7 +210,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
 class Node:
-    """Does what the CSI node part does: mounts, keeps a spare descriptor, and starts holders without privileges."""
+    """Does what the CSI node plugin does: mounts, keeps a spare descriptor, and starts holders without privileges."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.mount = cluster, Held(cluster, name)

@@ -1,1 +1,1 @@
-"""The CSI controller service. It keeps no state of its own: its records are in the KeelFS volumes (ledger.py)."""
+"""The CSI controller service. It keeps no state of its own: its records are in the KeelFS volumes (catalog.py)."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from keelfs.csi.parameters import ClassParameters
 
 #: The controller's own directory, in the directory of each class.
-LEDGER: Final = ".csi"
+CATALOG: Final = ".csi"
 
 _BYTES_MAX: Final = 128  # of a name and of an ID, by the specification
 _OWN: Final = "csi-"
@@ -28,7 +28,7 @@ _NAME: Final = r"[a-z0-9][a-z0-9-]{0,58}"  # with _OWN, a valid name for a KeelF
 _FORM: Final = re.compile(rf"([A-Za-z0-9][A-Za-z0-9._-]{{0,62}})((?:/[^/]+)*)([:@])({_NAME})")
 
 
-class Sort(enum.StrEnum):
+class HandleKind(enum.StrEnum):
     VOLUME = ":"
     SNAPSHOT = "@"
 
@@ -37,29 +37,29 @@ class Sort(enum.StrEnum):
 class Handle:
     volume: str  # of KeelFS
     directory: str  # of the class
-    sort: Sort
+    kind: HandleKind
     name: str
 
     @classmethod
-    def parse(cls, text: str, sort: Sort) -> Self | None:
+    def parse(cls, text: str, kind: HandleKind) -> Self | None:
         """None if the controller has never issued this ID, as for a static volume."""
         found = _FORM.fullmatch(text) if _fits(text) and text.isprintable() else None
-        if found is None or found[3] != sort or {".", ".."} & set(found[2].split("/")):
+        if found is None or found[3] != kind or {".", ".."} & set(found[2].split("/")):
             return None
-        return cls(found[1], found[2].lstrip("/"), sort, found[4])
+        return cls(found[1], found[2].lstrip("/"), kind, found[4])
 
     @staticmethod
     def of_volume(name: str, parameters: ClassParameters) -> Handle:
         """Raises CsiError."""
         plain = _plain(name)
-        return _checked(Handle(parameters.volume or _OWN + plain, parameters.directory, Sort.VOLUME, plain))
+        return _checked(Handle(parameters.volume or _OWN + plain, parameters.directory, HandleKind.VOLUME, plain))
 
     def snapshot(self, name: str) -> Handle:
         """Of a snapshot of this volume. Raises CsiError."""
-        return _checked(Handle(self.volume, self.directory, Sort.SNAPSHOT, _plain(name)))
+        return _checked(Handle(self.volume, self.directory, HandleKind.SNAPSHOT, _plain(name)))
 
     def __str__(self) -> str:
-        return f"{joined(self.volume, self.directory)}{self.sort}{self.name}"
+        return f"{joined(self.volume, self.directory)}{self.kind}{self.name}"
 
     @property
     def has_own_volume(self) -> bool:
@@ -67,8 +67,8 @@ class Handle:
 
     @property
     def entry(self) -> str:
-        """The path of its entry in the ledger."""
-        return joined(self.directory, LEDGER, f"{self.sort.name.lower()}s", self.name)
+        """The path of its entry in the catalog."""
+        return joined(self.directory, CATALOG, f"{self.kind.name.lower()}s", self.name)
 
 
 def joined(*parts: str) -> str:

@@ -1,6 +1,6 @@
-"""A KeelFS volume for each claim. It contains a ledger and the claim's directory, so volumes.py does everything else.
+"""A KeelFS volume for each claim. It contains a catalog and the claim's directory, so volumes.py does everything else.
 
-The volume is the claim's own if its ledger has the claim's entry, or if it is still blank.
+The volume is the claim's own if its catalog has the claim's entry, or if it is still blank.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from grpc import StatusCode
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.csi.controller import ledger, volumes
-from keelfs.csi.controller.handles import LEDGER
+from keelfs.csi.controller import catalog, volumes
+from keelfs.csi.controller.handles import CATALOG
 from keelfs.csi.controller.tree import admin_of, opened
 from keelfs.csi.serving import CsiError
 from keelfs.objects.encryption import Encryption
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     from keelfs.protos import admin_pb2
 
 
-async def create(secret: Secret, order: volumes.Order) -> int:
+async def create(secret: Secret, wanted: volumes.VolumeRequest) -> int:
     """Returns the quota in bytes. Raises ClientError."""
-    handle = order.handle
+    handle = wanted.handle
     if not await _is_own(secret, handle):
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {handle.volume} exists, and was not created for this claim")
-    await _in_thread(secret, lambda admin: _format(admin, secret, order))
-    return await volumes.create(secret, order)
+    await _in_thread(secret, lambda admin: _format(admin, secret, wanted))
+    return await volumes.create(secret, wanted)
 
 
 async def delete(secret: Secret, handle: Handle) -> None:
@@ -52,7 +52,7 @@ async def delete(secret: Secret, handle: Handle) -> None:
 
 async def _is_own(secret: Secret, handle: Handle) -> bool:
     async with opened(secret, handle.volume, "") as tree:
-        return tree is None or bool(await ledger.read(tree, handle)) or await tree.first_names(tree.root) <= {LEDGER.encode()}
+        return tree is None or bool(await catalog.read(tree, handle)) or await tree.first_names(tree.root) <= {CATALOG.encode()}
 
 
 async def _in_thread(secret: Secret, work: Callable[[AdminClient], None]) -> None:
@@ -73,8 +73,8 @@ def _found(admin: AdminClient, name: str) -> admin_pb2.Volume | None:
         return None
 
 
-def _format(admin: AdminClient, secret: Secret, order: volumes.Order) -> None:
-    name, given = order.handle.volume, order.parameters
+def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -> None:
+    name, given = wanted.handle.volume, wanted.parameters
     volume = _found(admin, name)
     if volume is not None and VolumeSettings.parse(volume.settings_json).store_url != given.store:
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {name} exists with another store; use another name")

@@ -12,8 +12,8 @@ from typing import Final
 from grpc import StatusCode
 
 from keelfs.csi import names
-from keelfs.csi.controller import ledger, own_volumes, snapshots, volumes
-from keelfs.csi.controller.handles import Handle, Sort, joined
+from keelfs.csi.controller import catalog, own_volumes, snapshots, volumes
+from keelfs.csi.controller.handles import Handle, HandleKind, joined
 from keelfs.csi.controller.tree import opened
 from keelfs.csi.parameters import ClassParameters, Strings
 from keelfs.csi.secret import Secret
@@ -47,21 +47,21 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         return csi.ControllerGetCapabilitiesResponse(capabilities=offered)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: object = None) -> csi.CreateVolumeResponse:
-        order, secret = _order(request), Secret.parse(request.secrets)
-        handle, given = order.handle, order.parameters
+        wanted, secret = _volume_request(request), Secret.parse(request.secrets)
+        handle, given = wanted.handle, wanted.parameters
         made = csi.Volume(volume_id=str(handle), accessible_topology=_topology(given, request.accessibility_requirements))
         create = own_volumes.create if given.store else volumes.create
-        made.capacity_bytes = await self._operations.run(str(handle), lambda: create(secret, order))
-        made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, order.path))
+        made.capacity_bytes = await self._operations.run(str(handle), lambda: create(secret, wanted))
+        made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, wanted.path))
         others = {key: request.parameters.get(key) for key in (names.CLAIM_NAME, names.CLAIM_NAMESPACE)}
         made.volume_context.update({key: value for key, value in (others | {"directory": handle.directory}).items() if value})
-        if order.source is not None:
+        if wanted.source is not None:
             made.content_source.CopyFrom(request.volume_content_source)
         return csi.CreateVolumeResponse(volume=made)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: object = None) -> csi.DeleteVolumeResponse:
         require(request, "volume_id")
-        if handle := Handle.parse(request.volume_id, Sort.VOLUME):
+        if handle := Handle.parse(request.volume_id, HandleKind.VOLUME):
             secret, delete = Secret.parse(request.secrets), own_volumes.delete if handle.has_own_volume else volumes.delete
             await self._operations.run(str(handle), lambda: delete(secret, handle))
         return csi.DeleteVolumeResponse()
@@ -72,7 +72,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         require(request, "volume_id", "capacity_range")
         require(request.capacity_range, "limit_bytes" if request.capacity_range.limit_bytes else "required_bytes")
         _require_supported([request.volume_capability] if request.HasField("volume_capability") else [])
-        capacity, handle = _capacity(request.capacity_range), _handle(request.volume_id, Sort.VOLUME)
+        capacity, handle = _capacity(request.capacity_range), _handle(request.volume_id, HandleKind.VOLUME)
         secret = Secret.parse(request.secrets)
         quota = await self._operations.run(str(handle), lambda: volumes.expand(secret, handle, capacity))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=quota)
@@ -83,9 +83,9 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         """Confirms the capabilities only, not the context and the parameters."""
         require(request, "volume_id", "volume_capabilities")
         why = "; ".join({unsupported(one): None for one in request.volume_capabilities if unsupported(one)})
-        handle = _handle(request.volume_id, Sort.VOLUME)
+        handle = _handle(request.volume_id, HandleKind.VOLUME)
         async with opened(Secret.parse(request.secrets), handle.volume, handle.directory) as tree:
-            await ledger.existing(tree, handle)
+            await catalog.existing(tree, handle)
         answer = csi.ValidateVolumeCapabilitiesResponse(message=why)
         if not why:
             answer.confirmed.volume_capabilities.extend(request.volume_capabilities)
@@ -94,7 +94,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
     async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: object = None) -> csi.CreateSnapshotResponse:
         require(request, "source_volume_id", "name")
         Strings.parse(request.parameters)  # a snapshot class has no settings
-        source, secret = _handle(request.source_volume_id, Sort.VOLUME), Secret.parse(request.secrets)
+        source, secret = _handle(request.source_volume_id, HandleKind.VOLUME), Secret.parse(request.secrets)
         if source.has_own_volume:
             raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
         key = str(source.snapshot(request.name))
@@ -103,18 +103,18 @@ class Controller(csi_pb2_grpc.ControllerServicer):
 
     async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object = None) -> csi.DeleteSnapshotResponse:
         require(request, "snapshot_id")
-        if handle := Handle.parse(request.snapshot_id, Sort.SNAPSHOT):
+        if handle := Handle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
             secret = Secret.parse(request.secrets)
             await self._operations.run(str(handle), lambda: volumes.delete(secret, handle))
         return csi.DeleteSnapshotResponse()
 
     async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: object = None) -> csi.GetSnapshotResponse:
         require(request, "snapshot_id")
-        handle = _handle(request.snapshot_id, Sort.SNAPSHOT)
+        handle = _handle(request.snapshot_id, HandleKind.SNAPSHOT)
         return csi.GetSnapshotResponse(snapshot=await snapshots.get(Secret.parse(request.secrets), handle))
 
 
-def _order(request: csi.CreateVolumeRequest) -> volumes.Order:
+def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
     require(request, "name", "volume_capabilities")
     _require_supported(request.volume_capabilities)
     if request.mutable_parameters:
@@ -123,16 +123,18 @@ def _order(request: csi.CreateVolumeRequest) -> volumes.Order:
     handle = Handle.of_volume(request.name, given)
     source = _source(request.volume_content_source, handle) if request.HasField("volume_content_source") else None
     path = volumes.path_for(handle, given, request.parameters)
-    return volumes.Order(request.name, handle, given, path, _capacity(request.capacity_range), source)
+    return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source)
 
 
 def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:
-    text, sort = (
-        (given.volume.volume_id, Sort.VOLUME) if given.HasField("volume") else (given.snapshot.snapshot_id, Sort.SNAPSHOT)
+    text, kind = (
+        (given.volume.volume_id, HandleKind.VOLUME)
+        if given.HasField("volume")
+        else (given.snapshot.snapshot_id, HandleKind.SNAPSHOT)
     )
     if not text:
         raise CsiError(StatusCode.INVALID_ARGUMENT, "volume_content_source names neither a snapshot nor a volume")
-    source = _handle(text, sort)
+    source = _handle(text, kind)
     if source.has_own_volume or target.has_own_volume:
         raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
     if source.volume != target.volume:
@@ -141,9 +143,9 @@ def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:
     return source
 
 
-def _handle(text: str, sort: Sort) -> Handle:
-    if (handle := Handle.parse(text, sort)) is None:
-        raise ledger.not_found(text, sort)
+def _handle(text: str, kind: HandleKind) -> Handle:
+    if (handle := Handle.parse(text, kind)) is None:
+        raise catalog.not_found(text, kind)
     return handle
 
 

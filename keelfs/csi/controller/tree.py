@@ -1,6 +1,6 @@
 """A directory of a KeelFS volume, as root sees it, without a mount: one session, and a client of the admin port.
 
-This is the border at which FsError becomes CsiError. Paths begin at the volume's root. Symbolic links are never followed.
+This is the boundary at which FsError becomes CsiError. Paths begin at the volume's root. Symbolic links are never followed.
 """
 
 from __future__ import annotations
@@ -110,19 +110,19 @@ class Tree:
         request = pb.Request(rename=pb.Rename(parent=parent, parent2=to, flags=RENAME_NOREPLACE, cred=_ROOT, **names))
         await self._change(request, errno.EEXIST, *_GONE)
 
-    async def give(self, ino: int, uid: int, gid: int, mode: int) -> None:
+    async def set_owner(self, ino: int, uid: int, gid: int, mode: int) -> None:
         valid = SetAttrValid.UID | SetAttrValid.GID | SetAttrValid.MODE
         await self._change(pb.Request(setattr=pb.SetAttr(ino=ino, valid=valid, uid=uid, gid=gid, mode=mode, cred=_ROOT)))
 
-    async def note(self, ino: int, name: bytes) -> bytes:
+    async def xattr(self, ino: int, name: bytes) -> bytes:
         """An extended attribute; empty if it is missing."""
         found = await self._ask(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=_ROOT)), errno.ENODATA, *_GONE)
         return found.data if found else b""
 
-    async def put_note(self, ino: int, name: bytes, value: bytes, *, once: bool = False) -> None:
+    async def set_xattr(self, ino: int, name: bytes, value: bytes, *, once: bool = False) -> None:
         """`once`: an existing value stays."""
-        note = pb.SetXattr(ino=ino, name=name, value=value, flags=XATTR_CREATE if once else 0, cred=_ROOT)
-        await self._change(pb.Request(setxattr=note), errno.EEXIST)
+        change = pb.SetXattr(ino=ino, name=name, value=value, flags=XATTR_CREATE if once else 0, cred=_ROOT)
+        await self._change(pb.Request(setxattr=change), errno.EEXIST)
 
     async def account(self, ino: int) -> admin_pb2.Quota:
         return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaRequest(volume=self.volume, number=ino))
@@ -132,9 +132,9 @@ class Tree:
         whose = admin_pb2.QuotaRequest(volume=self.volume, number=ino)
         await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(whose=whose, bytes=size, inodes=inodes))
 
-    async def remove(self, path: str, ino: int, *, for_good: bool) -> None:
+    async def remove(self, path: str, ino: int, *, skip_trash: bool) -> None:
         """Remove a tree in one step, if the path still leads to `ino`. A grant for a directory cannot bypass the trash."""
-        skip = for_good and not self.terms.confined
+        skip = skip_trash and not self.terms.confined
         try:
             await asyncio.to_thread(self._admin.remove_tree, self.volume, path.encode(), skip_trash=skip, ino=ino, as_root=True)
         except ClientError as error:

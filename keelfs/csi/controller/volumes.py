@@ -1,6 +1,6 @@
 """Creates, expands and deletes the directories of claims.
 
-A directory is prepared in its entry of the ledger, and then moves to its path by one rename that replaces nothing. So it
+A directory is prepared in its entry of the catalog, and then moves to its path by one rename that replaces nothing. So it
 appears with its owner, data and quota, and it never takes the place of another directory. Each step can be repeated.
 """
 
@@ -18,9 +18,9 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.model import implied_inodes
 from keelfs.csi import names
-from keelfs.csi.controller import ledger
+from keelfs.csi.controller import catalog
+from keelfs.csi.controller.catalog import DATA, MADE, MARK, Entry, Record
 from keelfs.csi.controller.handles import joined
-from keelfs.csi.controller.ledger import DATA, MADE, MARK, Entry, Record
 from keelfs.csi.controller.tree import Tree, opened
 from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
 from keelfs.csi.serving import CsiError
@@ -50,7 +50,7 @@ class Capacity:
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class VolumeRequest:
     """A valid request for a volume."""
 
     name: str
@@ -65,7 +65,7 @@ class Order:
         given = self.parameters
         terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes)).encode()).hexdigest()[:16]
         source = str(self.source or "")
-        return Record(name=self.name, source=source, path=self.path, terms=terms, for_good=given.reclaim == "remove")
+        return Record(name=self.name, source=source, path=self.path, terms=terms, skip_trash=given.reclaim == "remove")
 
 
 def path_for(handle: Handle, parameters: ClassParameters, metadata: Mapping[str, str]) -> str:
@@ -85,19 +85,19 @@ def path_for(handle: Handle, parameters: ClassParameters, metadata: Mapping[str,
     return DATA if parameters.store else path
 
 
-async def create(secret: Secret, order: Order) -> int:
+async def create(secret: Secret, wanted: VolumeRequest) -> int:
     """Returns the quota in bytes. Raises ClientError."""
-    handle = order.handle
-    top = posixpath.commonpath([handle.directory, (order.source or handle).directory])
+    handle = wanted.handle
+    top = posixpath.commonpath([handle.directory, (wanted.source or handle).directory])
     async with opened(secret, handle.volume, top) as tree:
         if tree is not None:
-            return await _create(tree, order)
+            return await _create(tree, wanted)
     try:
         while top:
             top = posixpath.dirname(top)
             async with opened(secret, handle.volume, top) as tree:
                 if tree is not None:
-                    return await _create(tree, order)
+                    return await _create(tree, wanted)
     except ClientError as error:
         if error.exit_code != ExitCode.DENIED:
             raise
@@ -110,7 +110,7 @@ async def create(secret: Secret, order: Order) -> int:
 async def expand(secret: Secret, handle: Handle, capacity: Capacity) -> int:
     """Never lowers the quota; returns it. A default limit of inodes grows with it. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
-        _, ino = await ledger.existing(tree, handle)
+        _, ino = await catalog.existing(tree, handle)
         assert tree is not None
         limits = (await tree.account(ino)).limits
         quota = limits.bytes
@@ -126,52 +126,52 @@ async def delete(secret: Secret, handle: Handle) -> None:
     """Of a volume or a snapshot. A missing one is no error. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is not None:
-            await ledger.erase(tree, handle)
+            await catalog.erase(tree, handle)
 
 
-async def _create(tree: Tree, order: Order) -> int:
-    if order.parameters.reclaim == "remove" and tree.terms.confined:
+async def _create(tree: Tree, wanted: VolumeRequest) -> int:
+    if wanted.parameters.reclaim == "remove" and tree.terms.confined:
         why = "reclaim: remove bypasses the trash, which needs a grant for the whole volume; use reclaim: trash"
         raise CsiError(StatusCode.PERMISSION_DENIED, why)
-    async with ledger.entered(tree, order.handle, order.record) as entry:
+    async with catalog.entered(tree, wanted.handle, wanted.record) as entry:
         try:
-            if not (ino := await ledger.data_of(tree, entry)):
-                await _prepare(tree, order, entry)
+            if not (ino := await catalog.data_of(tree, entry)):
+                await _prepare(tree, wanted, entry)
                 ino = await _publish(tree, entry)
         except CsiError:
-            if not (ino := await ledger.data_of(tree, entry)):  # another controller may have finished the same call
+            if not (ino := await catalog.data_of(tree, entry)):  # another controller may have finished the same call
                 raise
     if (spare := await tree.child(entry.ino, DATA)) is not None:  # both have prepared one
-        await tree.remove(joined(order.handle.entry, DATA), spare.ino, for_good=True)
+        await tree.remove(joined(wanted.handle.entry, DATA), spare.ino, skip_trash=True)
     quota = (await tree.account(ino)).limits.bytes
-    if not order.capacity.allows(quota):
-        raise CsiError(StatusCode.ALREADY_EXISTS, f"{order.handle} exists with a capacity of {quota} bytes; use another name")
+    if not wanted.capacity.allows(quota):
+        raise CsiError(StatusCode.ALREADY_EXISTS, f"{wanted.handle} exists with a capacity of {quota} bytes; use another name")
     return quota
 
 
-async def _prepare(tree: Tree, order: Order, entry: Entry) -> None:
-    given, staged = order.parameters, await tree.child(entry.ino, DATA)
-    if staged is None and await tree.note(entry.ino, MADE):
+async def _prepare(tree: Tree, wanted: VolumeRequest, entry: Entry) -> None:
+    given, staged = wanted.parameters, await tree.child(entry.ino, DATA)
+    if staged is None and await tree.xattr(entry.ino, MADE):
         return  # it was published; an empty directory must not replace it
     if staged is None and await tree.find(entry.path):
         raise _occupied(entry)  # before a clone, which may take long
-    if order.source is None:
+    if wanted.source is None:
         ino = await tree.directory(entry.ino, DATA, 0o700)
-        await tree.give(ino, given.uid, given.gid, int(given.mode, 8))
+        await tree.set_owner(ino, given.uid, given.gid, int(given.mode, 8))
     else:
-        ino = staged.ino if staged else await _copy(tree, order.source, entry, order.capacity)
-        await _require_room(tree, ino, order.capacity)  # the source may have grown meanwhile
-    await tree.put_note(ino, MARK, entry.handle.name.encode())
-    await tree.limit(ino, order.capacity.quota, given.inodes or implied_inodes(order.capacity.quota))
-    await tree.put_note(entry.ino, MADE, b"%d" % ino, once=True)
+        ino = staged.ino if staged else await _copy(tree, wanted.source, entry, wanted.capacity)
+        await _require_room(tree, ino, wanted.capacity)  # the source may have grown meanwhile
+    await tree.set_xattr(ino, MARK, entry.handle.name.encode())
+    await tree.limit(ino, wanted.capacity.quota, given.inodes or implied_inodes(wanted.capacity.quota))
+    await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
 
 
 async def _copy(tree: Tree, source: Handle, entry: Entry, capacity: Capacity) -> int:
-    _, original = await ledger.existing(tree, source)
+    _, original = await catalog.existing(tree, source)
     await _require_room(tree, original, capacity)
     await tree.clone(original, entry.ino, DATA)
     if (made := await tree.child(entry.ino, DATA)) is None:
-        raise ledger.not_found(str(source), source.sort)
+        raise catalog.not_found(str(source), source.kind)
     return made.ino
 
 
@@ -183,8 +183,8 @@ async def _require_room(tree: Tree, ino: int, capacity: Capacity) -> None:
 
 async def _publish(tree: Tree, entry: Entry) -> int:
     above, name = posixpath.split(entry.path)
-    await tree.move(entry.ino, DATA, await ledger.parents(tree, above), name)
-    if ino := await ledger.data_of(tree, entry):
+    await tree.move(entry.ino, DATA, await catalog.parents(tree, above), name)
+    if ino := await catalog.data_of(tree, entry):
         return ino
     if await tree.child(entry.ino, DATA):
         raise _occupied(entry)

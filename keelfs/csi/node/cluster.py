@@ -1,4 +1,4 @@
-"""Everything that the node part asks of Kubernetes. It reads pods from its own kubelet, and never watches anything."""
+"""Everything that the CSI node plugin asks of Kubernetes. It reads pods from its own kubelet, and never watches anything."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Secret of a mount. The certificate's key stays with the node part; the mount pod gets a token for its directory."""
+"""The Secret of a mount. The certificate's key stays with the CSI node plugin; the mount pod gets a token for its directory."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Credentials:
         self.secret.require_key(meta.settings.encryption)
         return meta.terms
 
-    def hand_to(self, state: StateDir, key_dir: Path, host: Host, record: Record) -> None:
+    def write_for_pod(self, state: StateDir, key_dir: Path, host: Host, record: Record) -> None:
         """Write a new token, and what else the mount pod needs. Raises ClientError and OSError."""
         keys = [f"{name.lower()}={value}\n" for name, value in self.secret.store_variables if name != "AWS_DEFAULT_REGION"]
         state.put(STORE_KEYS, "".join(["[default]\n", *keys]))

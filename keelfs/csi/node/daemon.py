@@ -1,4 +1,4 @@
-"""The process of the node part. When it ends, the mounts stay: their pods hold the descriptors."""
+"""The process of the CSI node plugin. When it ends, the mounts stay: their pods hold the descriptors."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
     try:
         mounts.load()
     except OSError as error:
-        raise ClientError(f"cannot use {error.filename}: {error.strerror}; run the node part as root") from error
+        raise ClientError(f"cannot use {error.filename}: {error.strerror}; run the CSI node plugin as root") from error
 
     async def offer() -> None:
         refused = asyncio.Event()
         async with registered(host.kubelet_dir, endpoint, refused):
             await refused.wait()
 
-    chores: list[tuple[Callable[[], Awaitable[None]], float]] = [
+    jobs: list[tuple[Callable[[], Awaitable[None]], float]] = [
         (host.read_settings, times.settings_s),
         (service.release_unclaimed, times.settings_s),
-        (mounts.renew_tokens, times.chores_s),
-        (mounts.renew_keys, times.complain_s),
-        (mounts.remove_leftovers, times.chores_s),
-        (host.forget_labels, times.chores_s),
+        (mounts.renew_tokens, times.maintenance_s),
+        (mounts.renew_keys, times.report_s),
+        (mounts.remove_leftovers, times.maintenance_s),
+        (host.forget_labels, times.maintenance_s),
         *([(offer, _AGAIN_S)] if register else []),
     ]
     async with contextlib.AsyncExitStack() as stack:
@@ -56,20 +56,22 @@ async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
             serving(endpoint, lambda server: csi_pb2_grpc.add_NodeServicer_to_server(service, server), topology=True)
         )
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
-        for chore, every_s in chores:
-            stack.callback(tasks.create_task(_repeat(chore, every_s)).cancel)
+        for job, every_s in jobs:
+            stack.callback(tasks.create_task(_repeat(job, every_s)).cancel)
         yield
 
 
-async def _repeat(chore: Callable[[], Awaitable[None]], every_s: float) -> None:
+async def _repeat(job: Callable[[], Awaitable[None]], every_s: float) -> None:
     """The pauses vary, so that thousands of nodes do not ask at once."""
     known, failures = "", 0
     while True:
         try:
-            await chore()
+            await job()
             known, failures = "", 0
         except Exception as error:
             if str(error) != known:
-                _log.error("a chore failed", chore=chore.__name__, why=str(error), exc_info=not isinstance(error, ClientError))
+                _log.error(
+                    "a periodic job failed", job=job.__name__, why=str(error), exc_info=not isinstance(error, ClientError)
+                )
             known, failures = str(error), failures + 1
         await asyncio.sleep((min(_AGAIN_S, 2.0 * failures) if failures else every_s) * random.uniform(0.9, 1.1))

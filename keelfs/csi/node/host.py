@@ -27,10 +27,10 @@ class Times:
     unstage_s: float = 20.0  # a call waits until the data is stored; the mount then goes on alone
     unclaimed_s: float = 300.0  # a mount that never became ready waits for another call
     abandon_s: float = 300.0  # a mount without users waits for a pod that stores its data
-    complain_s: float = 30.0  # a problem lasts before the application pods get an event
+    report_s: float = 30.0  # a problem lasts before the application pods get an event
     usage_s: float = 10.0  # a mount has to report its usage, which is then reused for as long
     settings_s: float = 2.0  # between looks at the settings file
-    chores_s: float = 3600.0  # between renewals of tokens, and searches for leftovers
+    maintenance_s: float = 3600.0  # between renewals of tokens, and searches for leftovers
     token_s: int = 24 * 3600  # so a mount outlasts a driver that is away for most of a day
 
 

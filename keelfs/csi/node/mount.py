@@ -26,9 +26,9 @@ from keelfs.csi.mount_options import Options
 from keelfs.csi.node import caches, child, mount_pod
 from keelfs.csi.node.child_calls import Call
 from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import remove_tree, write_private
 from keelfs.csi.node.state_dir import StateDir
-from keelfs.csi.node.succession import Succession
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover.status import State
 
@@ -66,14 +66,14 @@ class Mount:
         self._key_dir = host.volume_key_dir(home.name)
         has_passthrough = any(word.startswith("passthrough=") for word in record.options)
         self._state = StateDir(home / "state", record.user, has_passthrough=has_passthrough)
-        self._pods = Succession(host, record, self._state, self.save)
+        self._pods = PodReconciler(host, record, self._state, self.save)
         self._mounted = mount_table.mounted_at(self.mountpoint)
         self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle
         self._wanted: tuple[object, Json, str] | None = None
         self._probe: Call | None = None
         self._error = ""
         self._served_s = time.monotonic()
-        self._complaints_s: dict[str, float] = {}
+        self._reports_due_s: dict[str, float] = {}
 
     def save(self) -> None:
         write_private(self.home / RECORD, self.record.model_dump_json())
@@ -83,7 +83,7 @@ class Mount:
         credentials.save(self._host.key_dir / self.home.name)
         self.credentials = credentials
         if self._mounted:
-            credentials.hand_to(self._state, self._key_dir, self._host, self.record)
+            credentials.write_for_pod(self._state, self._key_dir, self._host, self.record)
 
     async def adopt(self, offered: Credentials) -> None:
         """Change to a rotated Secret. Raises ClientError if the mount could not go on with it."""
@@ -158,7 +158,7 @@ class Mount:
                     _log.exception("cannot maintain a mount", mount=self.home.name)
                     pause_s = _AFTER_ERROR_S
                 try:
-                    await self._complain()
+                    await self._report_problems()
                 except Exception:  # a mount without its task would be removed as a leftover
                     _log.exception("cannot report the problem of a mount", mount=self.home.name)
                 await asyncio.sleep(pause_s)
@@ -210,7 +210,7 @@ class Mount:
         await Call(child.remove, self.mountpoint).result()
         await self._pods.end()
         self._state.reset()
-        credentials.hand_to(self._state, self._key_dir, self._host, record)
+        credentials.write_for_pod(self._state, self._key_dir, self._host, record)
         os.mkdir(self.mountpoint)
         source = str(credentials.secret.url(record.volume, record.path))
         options = Options.parse(record.options).for_kernel(source, squashed=record.squashed)
@@ -241,7 +241,7 @@ class Mount:
             caches.prepare(host.settings.for_mount(self.record.settings), self.record)
             self._wanted = inputs, pod, mount_pod.digest_of(pod, secret)
         known = self._pods.trouble
-        await self._pods.keep(*self._wanted[1:])
+        await self._pods.reconcile(*self._wanted[1:])
         if self._pods.trouble not in ("", known) and self.record.served and not self.is_serving:
             await self.warn("MountRestarted", self._pods.trouble)
 
@@ -276,7 +276,7 @@ class Mount:
         await remove_tree(self.home)
         return True
 
-    async def _complain(self) -> None:
+    async def _report_problems(self) -> None:
         """Tell the application pods about problems that last."""
         problem = self.problem()
         upgrade = "" if problem else self._error or self._pods.trouble
@@ -284,9 +284,9 @@ class Mount:
             "MountUnavailable": problem and f"programs wait for the volume, because {problem}",
             "MountUpgradeFailed": upgrade and f"the old mount pod goes on serving, because {upgrade}",
         }
-        now_s, wait_s = time.monotonic(), self._host.times.complain_s
-        self._complaints_s = {reason: self._complaints_s.get(reason, now_s + wait_s) for reason in found if found[reason]}
-        for reason, due_s in self._complaints_s.items():
+        now_s, wait_s = time.monotonic(), self._host.times.report_s
+        self._reports_due_s = {reason: self._reports_due_s.get(reason, now_s + wait_s) for reason in found if found[reason]}
+        for reason, due_s in self._reports_due_s.items():
             if now_s >= due_s:
-                self._complaints_s[reason] = now_s + 20 * wait_s
+                self._reports_due_s[reason] = now_s + 20 * wait_s
                 await self.warn(reason, found[reason])

@@ -1,5 +1,5 @@
-"""A mount pod as an object of the API: how it is built, and what its status means. The chart's admission policy for the node
-part allows exactly such pods."""
+"""A mount pod as an object of the API: how it is built, and what its status means. The chart's admission policy for the CSI
+node plugin allows exactly such pods."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:
     return {"emptyDir": {}}, mounted
 
 
-def is_spent(pod: Json) -> bool:
+def needs_replacement(pod: Json) -> bool:
     """Whether the pod will not serve again, or perhaps only after the kubelet's back-off."""
     state = _container(pod).get("state", {})
     return (

@@ -1,4 +1,4 @@
-"""All mounts of the node: which one a volume uses, and the chores that concern them all."""
+"""All mounts of the node: which one a volume uses, and the periodic jobs that concern them all."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from keelfs.csi.node.mount import RECORD, Mount
 from keelfs.csi.node.record import Record, Staged, remove_tree
 from keelfs.tls.certificate_expiry import WARN_BEFORE_S
 
-#: The values of the Secrets that a chore has read, by name and namespace.
+#: The values of the Secrets that a periodic job has read, by name and namespace.
 _Secrets = dict[tuple[str, str], dict[str, str] | None]
 
 _log = get_logger(__name__)

@@ -1,4 +1,4 @@
-"""What the node part remembers about a mount across its own restarts. It is written before the step that it describes."""
+"""What the CSI node plugin remembers about a mount across its own restarts. It is written before the step that it describes."""
 
 from __future__ import annotations
 

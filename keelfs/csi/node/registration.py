@@ -1,4 +1,4 @@
-"""Registers the node part with its kubelet, as the standard node-driver-registrar would."""
+"""Registers the CSI node plugin with its kubelet, as the standard node-driver-registrar would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The directory that a mount pod shares with the node part, and the spare FUSE descriptor that is served there.
+"""The directory that a mount pod shares with the CSI node plugin, and the spare FUSE descriptor that is served there.
 
 The pod can put anything into it. So files are written outside and renamed into it, and no link in it is followed.
 """

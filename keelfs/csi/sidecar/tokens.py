@@ -18,7 +18,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.csi import api as kinds
 from keelfs.csi.api import Api, ApiError, Json
-from keelfs.csi.extracts import Extracts
+from keelfs.csi.informer import Informer
 from keelfs.csi.mount_options import Options
 from keelfs.csi.names import DRIVER
 from keelfs.csi.parameters import VolumeAttributes
@@ -76,7 +76,7 @@ class Renewer:
 
     async def run(self) -> None:
         """Until it is cancelled."""
-        pods = Extracts(
+        pods = Informer(
             self._api, kinds.POD, User.of, labels=layout.INJECTED, fields="status.phase!=Succeeded,status.phase!=Failed"
         )
         async with asyncio.TaskGroup() as group:

@@ -67,10 +67,10 @@ async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s:
     await _refresh(certificate)
     with web_server.on_port(host, port) as listening:
         async with asyncio.TaskGroup() as group:
-            chores = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
+            tasks = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
             await web_server.serve(config, listening, lambda: _log.info("serving", port=port))
-            for chore in chores:
-                chore.cancel()
+            for task in tasks:
+                task.cancel()
 
 
 async def _keep_fresh(certificate: Certificate) -> None:

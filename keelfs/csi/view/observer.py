@@ -16,7 +16,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.csi import api as kinds
 from keelfs.csi.api import Api
-from keelfs.csi.extracts import Extracts
+from keelfs.csi.informer import Informer
 from keelfs.csi.view import records
 from keelfs.csi.view.survey import Place, Records, Survey
 
@@ -34,7 +34,7 @@ class Observer:
         self.namespace: Final = namespace
         self._api = api
         self._clock = clock
-        self._followed: dict[str, Extracts[Any]] = {}  # by field of Records
+        self._followed: dict[str, Informer[Any]] = {}  # by field of Records
         self._following: asyncio.Task[None] | None = None
         self._visited_s = 0.0
         self._surveys: dict[frozenset[Place], tuple[Survey, float]] = {}  # with the end of their freshness
@@ -71,16 +71,16 @@ class Observer:
             self._surveys[full] = made, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
         return self._surveys[full][0]
 
-    def _everything(self) -> dict[str, Extracts[Any]]:
+    def _everything(self) -> dict[str, Informer[Any]]:
         api = self._api
         return {
-            "pods": Extracts(api, kinds.POD, records.Pod.of, fields="status.phase!=Succeeded"),
-            "claims": Extracts(api, kinds.CLAIM, records.Claim.of),
-            "volumes": Extracts(api, kinds.PERSISTENT_VOLUME, records.Volume.of),
-            "classes": Extracts(api, kinds.STORAGE_CLASS, records.StorageClass.of),
-            "nodes": Extracts(api, kinds.NODE, records.Node.of),
-            "with_driver": Extracts(api, kinds.CSI_NODE, records.node_with_driver),
-            "events": Extracts(api, kinds.EVENT, records.Event.of, fields="type=Warning"),
+            "pods": Informer(api, kinds.POD, records.Pod.of, fields="status.phase!=Succeeded"),
+            "claims": Informer(api, kinds.CLAIM, records.Claim.of),
+            "volumes": Informer(api, kinds.PERSISTENT_VOLUME, records.Volume.of),
+            "classes": Informer(api, kinds.STORAGE_CLASS, records.StorageClass.of),
+            "nodes": Informer(api, kinds.NODE, records.Node.of),
+            "with_driver": Informer(api, kinds.CSI_NODE, records.node_with_driver),
+            "events": Informer(api, kinds.EVENT, records.Event.of, fields="type=Warning"),
         }
 
     async def _follow(self) -> None:

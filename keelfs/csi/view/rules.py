@@ -104,7 +104,7 @@ def _not_pulled(case: Case, pod: Pod) -> object:
 
 
 def _out_of_memory(case: Case, pod: Pod) -> object:
-    """The node part replaces such a mount pod, and then only its event tells."""
+    """The CSI node plugin replaces such a mount pod, and then only its event tells."""
     told = (one.message for one in case.events if "OOMKilled" in one.message and _is_recent(case, one.last_s))
     return next(told, "") or any(one.ended == "OOMKilled" and _is_recent(case, one.ended_s) for one in pod.containers)
 

@@ -20,7 +20,7 @@ from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error, translated
 from keelfs.gateway.s3.request import Reply, Request, document, elements, split
 from keelfs.gateway.s3.signature import UNSIGNED, Signer, claim_of
-from keelfs.gateway.serving import begin, break_off, is_gone, respond
+from keelfs.gateway.serving import abort_connection, begin, is_gone, respond
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -147,5 +147,5 @@ async def _stream(scope: Scope, send: Send, first: bytes, reply: Reply) -> None:
             await send({"type": "http.response.body", "body": piece, "more_body": True})
     except FsError as error:
         log.warning("a download was cut off", path=scope["path"], why=str(translated(error)))
-        break_off(scope)
+        abort_connection(scope)
     await send({"type": "http.response.body"})

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 from keelfs.gateway.record import CHECKSUM
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.xml_limits import require_modest
+from keelfs.gateway.xml_limits import require_within_limits
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -117,7 +117,7 @@ def parsed(body: bytes) -> ElementTree.Element:
         text = body.decode()
         if "\0" in text:
             raise ValueError("it is not UTF-8")
-        require_modest(text)
+        require_within_limits(text)
         return ElementTree.fromstring(text)
     except (ValueError, ElementTree.ParseError) as error:
         raise S3Error("MalformedXML", f"the body is not usable XML: {error}") from error

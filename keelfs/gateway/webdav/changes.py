@@ -61,7 +61,7 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
     await tree.remove_directory(parent, names[-1])
 
 
-async def make_room(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
+async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
     """Remove the target of a copy or a move, unless a file can replace it in one step. Returns whether it existed."""
     if source[: len(target)] == target:
         raise FsError(errno.EPERM, "the destination holds the source")

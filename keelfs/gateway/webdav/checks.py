@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote, unquote_to_bytes, urlsplit
 from wsgidav import request_server
 from wsgidav.dav_error import DAVError, PRECONDITION_CODE_PropfindFiniteDepth
 
-from keelfs.gateway.xml_limits import require_modest
+from keelfs.gateway.xml_limits import require_within_limits
 
 Environ = dict[str, Any]
 
@@ -56,7 +56,7 @@ def _read_xml(environ: Environ) -> None:
         raise DAVError(413)
     try:
         if body:
-            require_modest(body)
+            require_within_limits(body)
     except ValueError as error:
         raise DAVError(400, f"the body is not usable XML: {error}") from error
     environ["wsgi.input"], environ["CONTENT_LENGTH"] = io.BytesIO(body), str(len(body))

@@ -1,5 +1,5 @@
-"""Shows a Tree to WsgiDAV, which calls these classes in threads. `Provider.run` is the way to the event loop, and the border at
-which an FsError becomes WsgiDAV's error."""
+"""Shows a Tree to WsgiDAV, which calls these classes in threads. `Provider.run` is the way to the event loop, and the boundary
+at which an FsError becomes WsgiDAV's error."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import lacks_xattrs
 from keelfs.gateway.record import derived_etag, matches
-from keelfs.gateway.serving import break_off, is_gone
+from keelfs.gateway.serving import abort_connection, is_gone
 from keelfs.gateway.webdav import changes, checks
-from keelfs.gateway.xml_limits import require_modest
+from keelfs.gateway.xml_limits import require_within_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -151,7 +151,7 @@ class _Resource:
 
     def _to(self, target: Names, work: Callable[[], Coroutine[None, None, None]]) -> bool:
         run = self.provider.run
-        was_taken = self._may_replace and run(changes.make_room(self.provider.tree, _names(self.path), self.attr, target))
+        was_taken = self._may_replace and run(changes.clear_target(self.provider.tree, _names(self.path), self.attr, target))
         run(work())
         self.environ[_CREATED] = not was_taken
         return True
@@ -201,7 +201,7 @@ def _usable(stored: bytes) -> dict[str, str]:
     usable = {}
     with contextlib.suppress(ValueError, TypeError, AttributeError, SyntaxError, RecursionError):
         for name, xml in json.loads(stored).items():
-            require_modest(xml)
+            require_within_limits(xml)
             if xml_tools.string_to_xml(xml).tag == name and not name.startswith("{DAV:}"):
                 usable[name] = xml
     return usable
@@ -303,7 +303,7 @@ class _Reader:
             return await self._file.read_exactly(self._offset, size)
         except FsError as error:
             log.warning("a download was cut off", path=self._scope["path"], why=str(error))
-            break_off(self._scope)
+            abort_connection(self._scope)
             return b""
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ meta:
     prometheus.io/scrape: "true"
     prometheus.io/port: "7423"
 
-# Sidecars, for nodes without the driver's node part.
+# Sidecars, for nodes without the CSI node plugin.
 webhook:
   enabled: false
   replicas: 2
@@ -77,7 +77,7 @@ storageClass:
   parameters:
     directory: claims
 
-# The node part of the driver: one privileged pod on each node.
+# The CSI node plugin: one privileged pod on each node.
 node:
   kubeletDir: /var/lib/kubelet
   kubeletPort: 10250  # 0: read pods from the API server
@@ -100,7 +100,7 @@ mount:
   cacheDirs: [/var/cache/keelfs]  # which `cache: hostPath:...` may name
   cacheClaims: []  # which `cache: pvc:...` may name
 
-# The part of the driver that creates, expands, snapshots and deletes volumes.
+# The CSI controller plugin. It creates, expands, snapshots and deletes volumes.
 controller:
   replicas: 2  # one of them leads
   builtin: true  # false: put the standard provisioner, resizer and snapshotter into extraContainers

@@ -1,1 +1,1 @@
-"""`keelfs csi ...`: the parts of the Kubernetes driver, one file each. They import the Kubernetes client only when they run."""
+"""`keelfs csi ...`: the components of the CSI driver, one file each. They import the Kubernetes client only when they run."""

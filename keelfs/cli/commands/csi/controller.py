@@ -1,4 +1,4 @@
-"""`keelfs csi controller`: the part of the driver that creates volumes and snapshots."""
+"""`keelfs csi controller`: the CSI controller plugin, which creates volumes and snapshots."""
 
 from __future__ import annotations
 

@@ -77,7 +77,9 @@ class Binder:
         chosen = await self._class_of(snapshot)
         Strings.parse(parameters := chosen.get("parameters", {}))
         secret = secret_names.named(parameters, "snapshotter", {"volumesnapshotcontent.name": name}, snapshot)
-        annotations = (secret or secret_names.noted(volume, secret_names.OF_VOLUME)).annotations(secret_names.OF_SNAPSHOT)
+        annotations = (secret or secret_names.from_annotations(volume, secret_names.OF_VOLUME)).annotations(
+            secret_names.OF_SNAPSHOT
+        )
         spec = {
             "driver": names.DRIVER,
             "deletionPolicy": chosen["deletionPolicy"],

@@ -32,7 +32,10 @@ async def check(api: Api, claims: Mapping[str, Json], volumes: Mapping[str, Json
     """Check all provisioned claims. Both maps have the name of the PersistentVolume as their key."""
     groups: dict[tuple[SecretName, str], dict[str, str]] = defaultdict(dict)
     for name, volume in volumes.items():
-        secret, place = secret_names.noted(volume, secret_names.OF_VOLUME), at(volume, "spec", "csi", "volumeAttributes")
+        secret, place = (
+            secret_names.from_annotations(volume, secret_names.OF_VOLUME),
+            at(volume, "spec", "csi", "volumeAttributes"),
+        )
         if secret.name and at(place, "path") and at(place, "volume"):
             groups[secret, place["volume"]][name] = f"/{place['path']}"
     for (secret, keelfs_volume), paths in groups.items():

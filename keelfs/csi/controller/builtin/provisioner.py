@@ -101,7 +101,7 @@ class Provisioner:
         return True
 
     async def _abandon(self, attempt: Json) -> None:
-        await self._delete(attempt["data"]["handle"], secret_names.noted(attempt, secret_names.OF_VOLUME))
+        await self._delete(attempt["data"]["handle"], secret_names.from_annotations(attempt, secret_names.OF_VOLUME))
         await self._forget(attempt["metadata"]["name"])
 
     async def _forget(self, name: str) -> None:
@@ -115,14 +115,16 @@ class Provisioner:
         if annotation(volume, claims.PROVISIONED_BY) != names.DRIVER:
             return
         has_finalizer = claims.FINALIZER in volume["metadata"].get("finalizers", ())
-        keeps_data = not _is_doomed(volume) or (is_deleted(volume) and not volume["spec"].get("claimRef"))
+        keeps_data = not _is_to_be_deleted(volume) or (is_deleted(volume) and not volume["spec"].get("claimRef"))
         if name in self._attempts or (has_finalizer and keeps_data):
             await self._forget(name)
         if keeps_data or not is_deleted(volume):
             await set_finalizer(api, PERSISTENT_VOLUME, volume, claims.FINALIZER, present=not keeps_data)
         if _is_released(volume) and (current := await api.get(PERSISTENT_VOLUME, name)) and _is_released(current):
             async with reported(api, current, "VolumeFailedDelete"):
-                await self._delete(current["spec"]["csi"]["volumeHandle"], secret_names.noted(current, secret_names.OF_VOLUME))
+                await self._delete(
+                    current["spec"]["csi"]["volumeHandle"], secret_names.from_annotations(current, secret_names.OF_VOLUME)
+                )
             await api.delete(PERSISTENT_VOLUME, name, uid=current["metadata"]["uid"])
             changes = {"metadata": {"$deleteFromPrimitiveList/finalizers": [claims.FINALIZER]}}
             if claims.FINALIZER in current["metadata"].get("finalizers", ()):
@@ -140,11 +142,15 @@ def _attempt(claim: Json, storage_class: Json, secret: SecretName) -> Json:
     return {"metadata": metadata, "data": data}
 
 
-def _is_doomed(volume: Json) -> bool:
+def _is_to_be_deleted(volume: Json) -> bool:
     """Whether the data goes with the claim."""
     return bool(volume["spec"].get("persistentVolumeReclaimPolicy") == "Delete")
 
 
 def _is_released(volume: Json) -> bool:
     """An administrator who removes or changes the claimRef wants to use the data again; the phase follows later."""
-    return _is_doomed(volume) and at(volume, "status", "phase") == "Released" and bool(at(volume, "spec", "claimRef", "uid"))
+    return (
+        _is_to_be_deleted(volume)
+        and at(volume, "status", "phase") == "Released"
+        and bool(at(volume, "spec", "claimRef", "uid"))
+    )

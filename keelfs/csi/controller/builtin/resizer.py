@@ -39,7 +39,7 @@ class Resizer:
     async def _expand(self, claim: Json, volume: Json, wanted: str) -> None:
         api, source = self.api, volume["spec"]["csi"]
         given = source.get("controllerExpandSecretRef")
-        secret = SecretName(**given) if given else secret_names.noted(volume, secret_names.OF_VOLUME)
+        secret = SecretName(**given) if given else secret_names.from_annotations(volume, secret_names.OF_VOLUME)
         request = csi.ControllerExpandVolumeRequest(volume_id=source["volumeHandle"])
         request.capacity_range.required_bytes = size_of(wanted)
         request.secrets.update(await secret.read(api) if secret.name else {})

@@ -35,7 +35,7 @@ class SecretName(NamedTuple):
         return secret.values(found)
 
 
-def noted(one: Json, prefix: str) -> SecretName:
+def from_annotations(one: Json, prefix: str) -> SecretName:
     return SecretName(annotation(one, f"{prefix}name"), annotation(one, f"{prefix}namespace"))
 
 

@@ -11,7 +11,7 @@ from keelfs.base.errors import ClientError
 from keelfs.csi.api import SNAPSHOT_CONTENT, timestamp
 from keelfs.csi.controller.builtin import secret_names
 from keelfs.csi.controller.builtin.objects import annotation, at, is_deleted, reported, set_finalizer
-from keelfs.csi.controller.handles import Handle, Sort
+from keelfs.csi.controller.handles import Handle, HandleKind
 from keelfs.csi.serving import CsiError
 from keelfs.protos import csi_pb2 as csi
 
@@ -73,7 +73,7 @@ class Snapshotter:
         await set_finalizer(self.api, SNAPSHOT_CONTENT, content, FINALIZER, present=False)
 
     async def _secrets(self, content: Json) -> dict[str, str]:
-        secret = secret_names.noted(content, secret_names.OF_SNAPSHOT)
+        secret = secret_names.from_annotations(content, secret_names.OF_SNAPSHOT)
         return await secret.read(self.api) if secret.name else {}
 
 
@@ -103,6 +103,6 @@ def _handle(content: Json) -> str:
     if "snapshotHandle" in source:
         return str(source["snapshotHandle"])
     with contextlib.suppress(CsiError):
-        if volume := Handle.parse(source["volumeHandle"], Sort.VOLUME):
+        if volume := Handle.parse(source["volumeHandle"], HandleKind.VOLUME):
             return str(at(content, "status", "snapshotHandle") or volume.snapshot(_name(content)))
     return ""

@@ -26,7 +26,7 @@ class WorkQueue:
         self._retry = retry
         self._ready: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
         self._changed: dict[str, asyncio.Event] = {}  # of the keys that are queued, running or waiting after a failure
-        self._turns = asyncio.Semaphore(WORKERS)
+        self._workers = asyncio.Semaphore(WORKERS)
         self._shares: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
 
     def add(self, key: str, one: Json | None = None) -> None:
@@ -47,7 +47,7 @@ class WorkQueue:
         changed, backoff = self._changed[key], Backoff(self._retry)
         share = self._shares.setdefault(namespace, asyncio.Semaphore(_SHARE))
         while True:
-            async with share, self._turns:
+            async with share, self._workers:
                 changed.clear()
                 is_done = await self._attempt(key)
             if is_done and not changed.is_set():

@@ -17,7 +17,7 @@ from grpc import StatusCode
 from pydantic import BaseModel, ValidationError
 
 from keelfs.base.errors import ClientError
-from keelfs.csi.controller.handles import LEDGER, Handle, Sort, joined
+from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
 from keelfs.csi.serving import CsiError, code_of
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class Record(BaseModel, frozen=True):
     source: str = ""  # an ID
     path: str = ""  # of a claim's directory, below the directory of the class
     terms: str = ""  # a digest of the parameters that shape the directory
-    for_good: bool = False  # deleting it bypasses the trash
+    skip_trash: bool = False  # deleting it bypasses the trash
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,14 +52,14 @@ class Entry:
     @property
     def path(self) -> str:
         """Of the data."""
-        if self.handle.sort is Sort.SNAPSHOT:
+        if self.handle.kind is HandleKind.SNAPSHOT:
             return joined(self.handle.entry, DATA)
         return joined(self.handle.directory, self.record.path)
 
 
 async def read(tree: Tree, handle: Handle) -> Entry | None:
     ino = await tree.find(handle.entry)
-    text = await tree.note(ino, _RECORD) if ino else b""
+    text = await tree.xattr(ino, _RECORD) if ino else b""
     try:
         return Entry(handle, ino, Record.model_validate_json(text)) if text else None
     except ValidationError:
@@ -69,9 +69,9 @@ async def read(tree: Tree, handle: Handle) -> Entry | None:
 async def data_of(tree: Tree, entry: Entry) -> int:
     """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
     ino = await tree.find(entry.path)
-    if not ino or entry.handle.sort is Sort.SNAPSHOT:
+    if not ino or entry.handle.kind is HandleKind.SNAPSHOT:
         return ino
-    is_own = await tree.note(entry.ino, MADE) == b"%d" % ino or await tree.note(ino, MARK) == entry.handle.name.encode()
+    is_own = await tree.xattr(entry.ino, MADE) == b"%d" % ino or await tree.xattr(ino, MARK) == entry.handle.name.encode()
     return ino if is_own else 0
 
 
@@ -80,13 +80,13 @@ async def existing(tree: Tree | None, handle: Handle) -> tuple[Entry, int]:
     entry = tree and await read(tree, handle)
     ino = await data_of(tree, entry) if tree and entry else 0
     if not entry or not ino:
-        raise not_found(str(handle), handle.sort)
+        raise not_found(str(handle), handle.kind)
     return entry, ino
 
 
-def not_found(text: str, sort: Sort) -> CsiError:
+def not_found(text: str, kind: HandleKind) -> CsiError:
     return CsiError(
-        StatusCode.NOT_FOUND, f"the {sort.name.lower()} {text[:128]!r} does not exist, or was not created by this driver"
+        StatusCode.NOT_FOUND, f"the {kind.name.lower()} {text[:128]!r} does not exist, or was not created by this driver"
     )
 
 
@@ -108,11 +108,11 @@ async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[E
 async def erase(tree: Tree, handle: Handle) -> None:
     """Remove an entry and its data, in whatever state they are."""
     entry = await read(tree, handle)
-    for_good = entry is None or entry.record.for_good
-    if entry is not None and handle.sort is Sort.VOLUME and (data := await data_of(tree, entry)):
-        await tree.remove(entry.path, data, for_good=for_good)
+    skip_trash = entry is None or entry.record.skip_trash
+    if entry is not None and handle.kind is HandleKind.VOLUME and (data := await data_of(tree, entry)):
+        await tree.remove(entry.path, data, skip_trash=skip_trash)
     if ino := await tree.find(handle.entry):
-        await tree.remove(handle.entry, ino, for_good=for_good)
+        await tree.remove(handle.entry, ino, skip_trash=skip_trash)
 
 
 async def parents(tree: Tree, path: str) -> int:
@@ -120,19 +120,19 @@ async def parents(tree: Tree, path: str) -> int:
     ino = tree.root
     await _require_no_claim(tree, ino, path)
     for name in tree.names(path):
-        ino = await tree.directory(ino, name, 0o700 if name == LEDGER else 0o755)
+        ino = await tree.directory(ino, name, 0o700 if name == CATALOG else 0o755)
         await _require_no_claim(tree, ino, path)
     return ino
 
 
 async def _require_no_claim(tree: Tree, ino: int, path: str) -> None:
-    if await tree.note(ino, MARK):
+    if await tree.xattr(ino, MARK):
         why = f"/{path} lies in the directory of another claim; give each class its own directory"
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
 async def _create(tree: Tree, handle: Handle, record: Record) -> Entry:
-    await tree.put_note(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
+    await tree.set_xattr(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
     entry = await read(tree, handle)  # another controller may have been faster
     if entry is None or entry.record != record:
         raise _taken(handle)
@@ -143,7 +143,7 @@ async def _undo(tree: Tree, handle: Handle, record: Record) -> None:
     entry = await read(tree, handle)
     is_unfinished = entry is None or (entry.record == record and not await data_of(tree, entry))
     if is_unfinished and (ino := await tree.find(handle.entry)):
-        await tree.remove(handle.entry, ino, for_good=True)
+        await tree.remove(handle.entry, ino, skip_trash=True)
 
 
 def _taken(handle: Handle) -> CsiError:

@@ -15,7 +15,7 @@ T = TypeVar("T")
 OBJECTS_MAX: Final = 200_000
 
 
-class Extracts(Generic[T]):
+class Informer(Generic[T]):
     """`extract` returns None for an object that is of no interest. `labels`, `fields`: selectors."""
 
     def __init__(

@@ -31,7 +31,7 @@ _UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod s
 _log = get_logger(__name__)
 
 
-class Succession:
+class PodReconciler:
     """The pods of one mount. `trouble`: why the newest one does not run; empty if nothing is known. Methods raise ApiError."""
 
     def __init__(self, host: Host, record: Record, state: StateDir, save: Callable[[], None]) -> None:
@@ -45,7 +45,7 @@ class Succession:
         self._failures = 0
         self._look_s = self._created_s = 0.0
 
-    async def keep(self, wanted: Json, wanted_digest: str) -> None:
+    async def reconcile(self, wanted: Json, wanted_digest: str) -> None:
         """Take one step towards a pod like `wanted` that serves the mount. While one does, this makes no request."""
         record, status = self._record, self._state.status()
         holder = status.holder if self._state.has_holder() else ""
@@ -63,7 +63,7 @@ class Succession:
         await self._replace(wanted, wanted_digest, holder)
 
     async def end(self) -> None:
-        """Delete all pods. The next `keep` creates one."""
+        """Delete all pods. The next `reconcile` creates one."""
         if self._record.pod:
             self._record.earlier_pods.append(self._record.pod)
             self._record.pod = ""
@@ -81,7 +81,7 @@ class Succession:
         for pod in await self._host.cluster.pods(0.5):
             if (pod["metadata"]["name"], pod["metadata"]["namespace"]) == wanted:
                 self.trouble = mount_pod.trouble(pod) or self.trouble
-                return mount_pod.is_spent(pod)
+                return mount_pod.needs_replacement(pod)
         return has_held or waited_s > _UNSEEN_S
 
     async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> None:
