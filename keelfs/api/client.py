@@ -21,12 +21,12 @@ from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from keelfs.api.options import Config
     from keelfs.client.assembly import DataParts
     from keelfs.client.volume_url import VolumeUrl
-    from keelfs.protos import meta_pb2 as pb
 
 _PERMITTED_MAX: Final = 10_000
 
