@@ -625,7 +625,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-25d99edb
+  name: keelfs-setup-21ac9102
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
