@@ -1,9 +1,10 @@
-"""Makes the kernel forget one mount's names and inodes. The caches of other mounts, and so other tests, are not affected."""
+"""Empties the kernel's caches of one file system. Doing that for the whole machine would disturb other tests."""
 
 from __future__ import annotations
 
 import ctypes
 import os
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -17,3 +18,7 @@ def forget_inodes(mountpoint: Path) -> None:
     flags = ctypes.c_ulong(_MS_REMOUNT | os.statvfs(mountpoint).f_flag & _KEPT)
     libc = ctypes.CDLL(None, use_errno=True)
     assert libc.mount(None, bytes(mountpoint), None, flags, None) == 0, os.strerror(ctypes.get_errno())
+
+
+def sync_file_system(*paths: Path) -> None:
+    subprocess.run(["sync", "--file-system", *paths], check=True)

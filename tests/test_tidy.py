@@ -97,9 +97,9 @@ def test_nothing_names_a_private_machine() -> None:
     assert lines_with("://", "*.lock") == []
 
 
-def test_no_test_drops_the_caches_of_the_machine() -> None:
+def test_no_test_empties_the_caches_of_the_machine() -> None:
     """That slows down all other tests. Use tests/kernel_caches.py or posix_fadvise."""
-    assert lines_with(r"drop_caches", "tests", f":!{relative(Path(__file__))}") == []
+    assert lines_with(r"drop_caches|os\.sync\(", "tests", f":!{relative(Path(__file__))}") == []
 
 
 #: The last two run in a container, where they cannot import the first.

@@ -18,6 +18,7 @@ import pytest
 
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
+from tests.kernel_caches import sync_file_system
 from tests.waiting import wait_for
 
 
@@ -192,7 +193,7 @@ def test_du_counts_allocated_bytes(here: Path) -> None:
     (here / "full").write_bytes(os.urandom(1_000_000))
     with open(here / "holes", "wb") as file:
         file.truncate(50 << 20)
-    os.sync()
+    sync_file_system(here)
     assert int(sh("du -B1 full", here).split()[0]) == -(-1_000_000 // 4096) * 4096
     assert int(sh("du -B1 holes", here).split()[0]) == 0
     assert int(sh("du -B1 --apparent-size holes", here).split()[0]) == 50 << 20
@@ -242,10 +243,10 @@ def test_an_open_file_that_is_unlinked_stays_readable(here: Path) -> None:
         assert os.fstat(file.fileno()).st_size == 3
 
 
-def test_a_hundred_thousand_files_listed_while_they_are_deleted(cluster: Cluster, here: Path) -> None:
+@pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.soak)])
+def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, count: int) -> None:
     """What stays is listed, each name once, whatever goes meanwhile. The crowd is made and cleared away by a client without a
     mount, thousands at a time, since one directory of one mount takes one change at a time."""
-    count = 100_000
     folder = here / "many"
     folder.mkdir()
     names = [b"%06d" % number for number in range(count)]
@@ -273,7 +274,7 @@ def test_a_hundred_thousand_files_listed_while_they_are_deleted(cluster: Cluster
     listed.set()
     for thread in removers:
         thread.join()
-    assert len(gone) > 1000
+    assert len(gone) > count // 100
     assert len(seen) == len(set(seen)), "a name was listed twice"
     assert set(names) - gone <= set(seen), "a name that stayed was not listed"
     assert set(os.listdir(os.fsencode(folder))) == set(names) - gone

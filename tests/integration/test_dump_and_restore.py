@@ -19,6 +19,7 @@ from keelfs.admin_client import client_for
 from keelfs.config.target import server_admin_addresses
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration import made_dump
+from tests.kernel_caches import sync_file_system
 from tests.waiting import wait_for
 
 
@@ -75,7 +76,7 @@ def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
     with Cluster(first, options=("--backup-check", "200ms"), store=store) as lost:
         lost.start_mounted()
         fill(lost.mountpoint, seed=1)
-        os.sync()
+        sync_file_system(lost.mountpoint)
         wanted = seen(lost.mountpoint)
         written = time.time()
         keelfs("volume", "set", lost.url, "--backup-interval", "1s", "--backups", "2")
@@ -106,7 +107,7 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         fill(cluster.mountpoint, seed=3)
-        os.sync()
+        sync_file_system(cluster.mountpoint)
         wanted = seen(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")

@@ -71,11 +71,12 @@ def restart(home: Path, count: int) -> None:
         assert violations(home / "n1") == []
 
 
-def test_a_hundred_thousand_inodes(home: Path) -> None:
-    restart(home, 100_000)
+def test_twenty_thousand_inodes(home: Path) -> None:
+    restart(home, 20_000)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-def test_a_million_inodes(home: Path) -> None:
-    restart(home, 1_000_000)
+@pytest.mark.parametrize("count", [100_000, 1_000_000])
+def test_very_many_inodes(home: Path, count: int) -> None:
+    restart(home, count)

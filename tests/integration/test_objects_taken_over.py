@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 from tests.cluster import Cluster, keelfs
+from tests.kernel_caches import sync_file_system
 from tests.waiting import wait_for
 
 
@@ -22,7 +23,7 @@ def test_take_over_by_another_spelling_of_the_store_is_refused(home: Path) -> No
     with Cluster(home) as cluster:
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 100_000)
-        os.sync()
+        sync_file_system(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
         for spelling in (
@@ -44,7 +45,7 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
     with cluster_at(home / "first", store) as first, cluster_at(home / "second", store) as second:
         first.start_mounted()
         (first.mountpoint / "f").write_bytes(b"x" * 100_000)
-        os.sync()
+        sync_file_system(first.mountpoint)
         keelfs("volume", "backup", "run", first.url)
         second.server.start()
         restore = ("volume", "backup", "restore", f"file://{home}/first/../objects/", second.url, "--take-over")

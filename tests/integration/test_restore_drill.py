@@ -17,6 +17,7 @@ from tests import acl_text
 from tests.cluster import VOLUME, Cluster
 from tests.integration.object_servers import Bucket, Folder
 from tests.integration.test_dump_and_restore import fill
+from tests.kernel_caches import sync_file_system
 
 ACL = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
 
@@ -84,12 +85,12 @@ def make(drill: Drill, root: Path) -> None:
     drill.run("quota", "set", root / "d1", "--bytes", "1GiB", "--inodes", "100")
     drill.run("quota", "set", root, "--uid", "1000", "--bytes", "1GiB")
     drill.run("file", "clone", root / "d0", root / "d1" / "copy")
-    os.sync()
+    sync_file_system(root)
     (root / "d2" / "e2" / "gone").write_text("removed first")
-    os.sync()
+    sync_file_system(root)
     shutil.rmtree(root / "d2")
     (root / "d1" / "heir too").write_text("removed")
-    os.sync()
+    sync_file_system(root)
     (root / "d1" / "heir too").unlink()
 
 

@@ -9,6 +9,8 @@ import threading
 from pathlib import Path
 
 from tests.cluster import Cluster, keelfs
+from tests.kernel_caches import sync_file_system
+from tests.waiting import let_pass
 
 
 def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:
@@ -21,6 +23,7 @@ def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:
             name, data = f"w{len(written)}", chance.randbytes(200_000)
             (top / name).write_bytes(data)
             written[name] = data
+            let_pass(0.02, "the faster it writes, the more there is to move")
 
     with Cluster(home) as cluster:
         cluster.start_mounted()
@@ -51,7 +54,7 @@ def test_another_spelling_of_the_store_copies_nothing(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 100_000)
-        os.sync()
+        sync_file_system(cluster.mountpoint)
         (home / "link").symlink_to(home / "objects")
         assert "another address" in keelfs("volume", "set", cluster.url, "--store", f"file://{home}/link").stderr
         (home / "taken" / "test").mkdir(parents=True)
@@ -65,7 +68,7 @@ def test_a_volume_takes_along_what_it_shares_with_another_one(home: Path) -> Non
     with Cluster(home) as cluster:
         cluster.start_mounted()
         (cluster.mountpoint / "f").write_bytes(b"x" * 300_000)
-        os.sync()
+        sync_file_system(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
         keelfs("volume", "load", home / "dump", copy)

@@ -12,6 +12,7 @@ import pytest
 from jepsen import disk
 from jepsen.disk import Disk
 from jepsen.janitor import unmount
+from tests.kernel_caches import sync_file_system
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -41,7 +42,7 @@ def test_a_power_loss_takes_what_was_not_synced(drive: Disk) -> None:
 
 def test_a_power_loss_after_a_failure_finds_its_own_witnesses(drive: Disk) -> None:
     drive.prepare_witnesses()
-    os.sync()
+    sync_file_system(drive.place)
     assert not drive.lose_power()
     drive.fail()  # what was removed a moment ago is there again
     drive.remount()
@@ -51,13 +52,13 @@ def test_a_power_loss_after_a_failure_finds_its_own_witnesses(drive: Disk) -> No
 
 def test_a_power_loss_that_takes_nothing_is_told(drive: Disk) -> None:
     drive.prepare_witnesses()
-    os.sync()
+    sync_file_system(drive.place)
     assert not drive.lose_power()
 
 
 def test_a_failed_disk_is_read_only_until_it_was_checked(drive: Disk) -> None:
     (drive.place / "file").write_text("there")
-    os.sync()
+    sync_file_system(drive.place)
     drive.fail()
     assert drive.read_only
     drive.remount()

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import itertools
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import pytest
 from _pytest.mark import ParameterSet
 
 from tests.cluster import keelfs
+from tests.kernel_caches import sync_file_system
 from tests.pairs.events import EVENTS, Event, killed_server, killed_worker, new_keys
 from tests.pairs.features import FEATURES, NO_PAIRS, Check, Feature, s3_gateway, seen, small_attributes
 from tests.pairs.place import Place, Stage
@@ -74,7 +74,7 @@ def use_all(stage: Stage) -> list[tuple[Place, Check]]:
 
 
 def happen(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> None:
-    subprocess.run(["sync", "--file-system", *stage.tops], check=True)  # not the whole disk, with other tests' data
+    sync_file_system(*stage.tops)
     wanted = {place.name: seen(place.here) for place, _ in in_use}
     for copy in event(stage):
         assert {name: seen(copy / stage.directory / name) for name in wanted} == wanted

@@ -1,4 +1,4 @@
-"""Random clusters, random faults: two thousand runs in make test, any number (KEELFS_SIM_SEEDS) in make soak.
+"""Random clusters, random faults: 300 runs in make test, any number (KEELFS_SIM_SEEDS) in make soak.
 
 A failure prints its seed, its faults, and the command that runs it again with every message.
 """
@@ -19,7 +19,7 @@ import pytest
 from tests.sim.run import run_seed
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = 2000
+SEEDS = 300
 SOAK_SEEDS = int(os.environ.get("KEELFS_SIM_SEEDS", "20000"))
 WORKERS = 2
 BLOCK = 50
