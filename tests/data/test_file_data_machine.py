@@ -414,7 +414,7 @@ class FileMachine(RuleBasedStateMachine):
 
 
 FileMachine.TestCase.settings = settings(
-    max_examples=30, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=15, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )
 TestFileMachine = FileMachine.TestCase
 

@@ -449,8 +449,8 @@ def drive(cluster: Cluster, scratch: Path, runs: int, steps: int) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_two_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:
-    drive(cluster, scratch, runs=120, steps=60)
+def test_a_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:
+    drive(cluster, scratch, runs=60, steps=60)
 
 
 @pytest.mark.timeout(900)

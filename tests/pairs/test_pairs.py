@@ -1,6 +1,6 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
-`make test` has each pair in one order, the soak in both. Only the soak has the pairs of the gateway.
+`make test` has each feature alone, and every third pair in one order. The soak has all others, and those of the gateway.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ def pairs() -> Iterator[ParameterSet]:
     for (row, first), (column, second) in itertools.product(enumerate(FEATURES), repeat=2):
         if (first, second) not in NO_PAIRS:
             # One order of the two; the other one where this one is left out.
-            quick = row == column or (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
-            is_costly = row != column and s3_gateway in (first, second)  # its pairs would add some 10 s
-            marks = () if quick and not is_costly else (pytest.mark.soak,)
+            in_order = (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
+            sampled = in_order and (row + column) % 3 == 0 and s3_gateway not in (first, second)
+            marks = () if row == column or sampled else (pytest.mark.soak,)
             yield pytest.param(first, second, id=f"{first.__name__}-{second.__name__}", marks=marks)
 
 

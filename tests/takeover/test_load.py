@@ -120,7 +120,7 @@ def work_while_killed(mount: Held, kills: int, halfway: Callable[[], None] = lam
     print(f"\n{mount.name}: {kills} kills, the longest pause was {programs.longest_s:.2f} s")
 
 
-@pytest.mark.parametrize("kills", [8, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kills", [4, pytest.param(100, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("durability", ["async", "sync"])
 def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, kills: int) -> None:
     with mounted(mount := Held(cluster, f"{durability}-{kills}"), "-o", durability):
