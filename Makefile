@@ -7,9 +7,15 @@ LIBRARIES := .venv-ecosystem
 MOUNTING := keelfs integration fuse pairs fsck jepsen monitoring dashboard activity ecosystem api gateway transfer test_docs_examples.py
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
+# The tests of `make check`, and the files among them that are left out.
+FAST := base core contracts data fuseclient kernel metaserver raft warmup test_tidy.py test_docs_architecture.py
+SLOW := metaserver/test_mirror* metaserver/test_relay.py *real_cluster.py *real_server.py
 PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 
-.PHONY: help dist setup setup-dev demo test test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+# The tests start thousands of processes, and .ci/setup does not compile their libraries.
+unexport PYTHONDONTWRITEBYTECODE
+
+.PHONY: help dist setup setup-dev demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -42,8 +48,26 @@ lint: setup-dev  ## style, types, generated code
 docs: setup-dev  ## the documentation site, in site/; a broken link fails it
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
 
-test: lint docs  ## everything that must pass, in under 25 minutes on 2 cores
+check: setup-dev ## before each commit: lint and the fast tests, in two minutes; needs no root
+	$(MAKE) -j2 -O lint test-fast
+
+test-fast: setup-dev
+	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(addprefix tests/,$(FAST)) $(SLOW:%=--ignore-glob='tests/%')
+
+test: setup-dev  ## everything that must pass, in under 15 minutes on 2 cores
+	$(MAKE) -j2 -O lint compile-tests docs
 	.ci/test
+
+# Otherwise all workers compile the tests at the same time.
+compile-tests: setup-dev
+	$(BIN)/python -m pytest --collect-only -qqq
+
+coverage: setup-dev ## line and branch coverage of the tests, with the programs that they start; the report is in build/coverage
+	$(BIN)/coverage erase
+	-$(BIN)/coverage run .ci/suite.py $(TESTS)
+	$(BIN)/coverage combine -q
+	$(BIN)/coverage html -q
+	$(BIN)/coverage report
 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
 	KEELFS_TEST_MODE=dirsync .ci/test $(addprefix tests/,$(MOUNTING))

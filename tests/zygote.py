@@ -35,16 +35,9 @@ _REQUEST_BYTES: Final = 128 << 10
 _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
 _ON_DEMAND: Final = (
-    *(
-        "keelfs.raft.cluster.replicator",
-        "keelfs.admin.volume",
-        "keelfs.admin.fsck",
-        "keelfs.admin.backup",
-        "keelfs.admin.node",
-        "keelfs.client.group",
-        "keelfs.objects",
-    ),
-    *("encodings.idna", "grpc._channel", "rich.status"),
+    *("keelfs.admin.backup", "keelfs.admin.fsck", "keelfs.admin.node", "keelfs.admin.stores", "keelfs.admin.volume"),
+    *("keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
+    *("cryptography.hazmat.backends.openssl.backend", "encodings.idna", "grpc._channel", "rich.status", "structlog.stdlib"),
 )
 
 
