@@ -53,12 +53,13 @@ def names_in(path: Path) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_what_a_document_names_is_there(document: Path) -> None:
-    text = document.read_text()
-    missing = [f"{file}:{name}" for file, name in _REFERENCE.findall(text) if not exists(file, name)]
-    missing += [file for file in _FILE.findall(text) if not (ROOT / file).exists()]
-    assert not missing
+def test_what_the_documents_name_is_there() -> None:
+    missing = []
+    for document in DOCUMENTS:
+        text, where = document.read_text(), document.relative_to(ROOT)
+        missing += [f"{where}: {file}:{name}" for file, name in _REFERENCE.findall(text) if not exists(file, name)]
+        missing += [f"{where}: {file}" for file in _FILE.findall(text) if not (ROOT / file).exists()]
+    assert not missing, "\n".join(missing)
 
 
 def exists(file: str, name: str) -> bool:
@@ -167,14 +168,20 @@ def explain(number: int, file: str, name: str, before: list[tuple[str, str]], ca
 _LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(#[^)\s]*)?\)")
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_links_lead_somewhere(document: Path) -> None:
-    for target, anchor in _LINK.findall(document.read_text()):
-        path = (document.parent / target).resolve() if target else document
-        assert path.exists(), target
-        if anchor:
-            headings = re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE)
-            assert anchor[1:] in {anchor_of(heading) for heading in headings}, f"{target}{anchor}"
+def test_links_lead_somewhere() -> None:
+    broken = [
+        f"{document.relative_to(ROOT)}: {target}{anchor}"
+        for document in DOCUMENTS
+        for target, anchor in _LINK.findall(document.read_text())
+        if not has_place(document.parent / target if target else document, anchor)
+    ]
+    assert not broken, "\n".join(broken)
+
+
+def has_place(path: Path, anchor: str) -> bool:
+    if not anchor or not path.exists():
+        return path.exists()
+    return anchor[1:] in map(anchor_of, re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE))
 
 
 def anchor_of(heading: str) -> str:
