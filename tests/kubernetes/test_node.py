@@ -32,7 +32,9 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
     assert namespace.sh("ann", "umask 077; echo secret >/data/note; stat -c %u:%g /data/note") == "1001:3000"
     assert "Permission denied" in namespace.sh("bob", "! cat /data/note 2>&1")
     namespace.sh("ann", "setfacl -m u:1002:r /data/note; touch /data/part/one")
-    assert namespace.sh("bob", "ls /part; ! touch /part/two 2>&1") == "one\ntouch: /part/two: Read-only file system"
+    assert (
+        namespace.sh("bob", "ls /part; ! touch /part/two 2>&1") == "one\ntouch: cannot touch '/part/two': Read-only file system"
+    )
     assert namespace.sh("bob", "cat /data/note; if echo more >>/data/note; then echo wrote; fi") == "secret"
 
     namespace.sh("ann", "dd if=/dev/zero of=/data/a bs=1M count=5 conv=fsync")

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.soak
 #: Each runs again and again until /tmp/stop exists, and its pod fails at the first error.
 FIO: Final = (
     "fio --name=verify --filename=/data/fio --size=16m --rw=randwrite --bs=16k --rate=2m --ioengine=psync --fsync=128 "
-    "--verify=crc32c --verify_fatal=1 --verify_state_save=0 --randseed=$RANDOM --output=/dev/null"
+    "--verify=crc32c --verify_fatal=1 --verify_state_save=0 --randseed=$((n + 1)) --output=/dev/null"
 )
 GIT_SOURCE: Final = (
     "git config --global user.name t; git config --global user.email t@example.org; git init -q /tmp/source; cd /tmp/source; "
