@@ -2,7 +2,7 @@
 
 Each row imports only from the rows below it:
 
-    cache_member.py                      `keelfs cache`: a member of a cache group without a file system
+    cache_member.py                      `keelfs client cache`: a member of a cache group without a file system
     assembly.py                          builds the parts, and shuts them down
     squash.py, warmup/, statistics/      features that are added to a file system
     filesystem.py, lease/                the file system; changes under exclusive leases

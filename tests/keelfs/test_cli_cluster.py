@@ -45,7 +45,7 @@ def test_every_node_is_seen(well: LocalCluster) -> None:
     assert sorted(node["role"] for node in found["nodes"]) == ["follower", "follower", "leader"]
     assert len({node["node_id"] for node in found["nodes"]}) == 3
     health = well.json("status", "--check")
-    assert set(found) - set(health) == {"nodes"}
+    assert set(found) - set(health) == {"nodes", "server"}
     assert health["health"] == "ok"
     text = well.ok("status", well.mountpoint)
     assert all(f"\n{name} " in text for name in ("n1", "n2", "n3"))

@@ -96,7 +96,7 @@ def test_info_shows_preallocated_space(here: Path) -> None:
 
 
 def test_the_commands_work_on_a_tree_with_every_kind_of_file(kinds: Path, here: Path, tmp_path: Path) -> None:
-    for command in ("summary P", "compact P", "clone P NEW", "volume dump P OUT", "fsck P", "file remove P"):
+    for command in ("file summary P", "compact P", "file clone P NEW", "volume dump P OUT", "fsck P", "file remove P"):
         code, said = run(command, kinds, here, tmp_path)
         assert code == 0, f"{command}: {said}"
 
@@ -132,7 +132,7 @@ def link(here: Path) -> Path:
         "volume dump P OUT",
         "grant add tenant P",
         "token create P",
-        "restore HERE . --to P",
+        "trash restore HERE . --to P",
         "file remove P",
     ],
 )

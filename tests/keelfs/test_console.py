@@ -16,6 +16,7 @@ from rich.console import Console
 
 from keelfs.base import console
 from keelfs.base.log import configure_logs, get_logger
+from keelfs.tls.certificates import make_ca
 
 #: Sets the window's title, clears the screen, changes the direction, is no UTF-8, and is markup, an emoji and a format to rich.
 HOSTILE = "a\x1b]0;x\x07\x1b[2J\u202eb\udcff\r\n[red][/] :smile: {task}"
@@ -103,8 +104,9 @@ def test_any_time_that_a_file_can_have_is_a_date(seconds: int, shown: str) -> No
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_output_that_finds_no_room_is_said_to(options: tuple[str, ...]) -> None:
-    command = (sys.executable, "-m", "keelfs", "version", *options)
+def test_output_that_finds_no_room_is_said_to(options: tuple[str, ...], tmp_path: Path) -> None:
+    make_ca(tmp_path)
+    command = (sys.executable, "-m", "keelfs", "cluster", "certs", "show", str(tmp_path), *options)
     with open("/dev/full", "w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
         assert done.returncode == 1
