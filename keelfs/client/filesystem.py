@@ -63,9 +63,7 @@ class Options:
 DEFAULTS: Final = Options()
 
 
-def _caches(
-    meta: MetaApi, data: DataPath, room: QuotaReservation | None, options: Options, clock: Callable[[], float]
-) -> MetadataCache:
+def _caches(meta: MetaApi, data: DataPath, room: QuotaReservation | None, options: Options) -> MetadataCache:
     return MetadataCache(
         meta,
         data,
@@ -74,7 +72,6 @@ def _caches(
         entries_max=options.entries_max,
         huge=options.huge_directory,
         kernel_ttl_s=max(options.entry_ttl_s, options.attr_ttl_s),
-        clock=clock,
         hold_after_s=options.hold_after_s,
     )
 
@@ -115,7 +112,7 @@ class FileSystem:
         self.acl = options.acl
         self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.negative_ttl_s, options.attr_ttl_s
         self._data = data
-        known = self.known = _caches(meta, data, room, options, clock)
+        known = self.known = _caches(meta, data, room, options)
         times = self._times = AccessTimes(known, options.atime)
         names = Namespace(known, listings := Listings(known, times, clock, options.page_entries))
         files = self.io = FileIo(known, names, times)

@@ -6,9 +6,10 @@ import contextlib
 import errno
 import os
 import sys
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
 FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
-#: Headings in `--help`.
-_CACHING, _SQUASH, _TAKEOVER = "Memory and consistency", "Squashed users", "Takeover"
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
@@ -46,65 +45,67 @@ BackgroundOption = Annotated[
 KernelOptions = Annotated[
     list[str], typer.Option("-o", help="Mount options, separated by commas, such as ro,noexec. May be repeated.")
 ]
-AttrCacheOption = Annotated[
-    str,
-    typer.Option(
-        help="How long the kernel caches attributes.",
-        rich_help_panel=_CACHING,
-        show_default="1s",
-    ),
-]
-EntryCacheOption = Annotated[
-    str,
-    typer.Option(
-        help="How long the kernel caches names.",
-        rich_help_panel=_CACHING,
-        show_default="1s",
-    ),
-]
-PassthroughOption = Annotated[
-    str,
-    typer.Option(
-        metavar="SIZE",
-        help="Disk space for copies that the kernel reads directly; 0 = none.",
-        rich_help_panel=_CACHING,
-        show_default="0",
-    ),
-]
-ConsistencyOption = Annotated[
-    str,
-    typer.Option(
-        help="Consistency of reads at a mirror: local, session or strong.", rich_help_panel=_CACHING, show_default="session"
-    ),
-]
 TraceOption = Annotated[
-    str,
-    typer.Option(
-        metavar="DURATION",
-        help="Trace operations that take at least this long.",
-        rich_help_panel=LogOptions.heading,
-        show_default="off",
-    ),
+    str, typer.Option(metavar="DURATION", help="Trace operations that take at least this long.", show_default="off")
 ]
-TakeoverOption = Annotated[
-    bool,
-    typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.", rich_help_panel=_TAKEOVER),
-]
-NoPrefetchOption = Annotated[
-    bool,
-    typer.Option(
-        "--no-prefetch",
-        help="Do not load whole models and directories of samples ahead of their readers.",
-        rich_help_panel=_CACHING,
-    ),
-]
-StateDirOption = Annotated[
-    str, typer.Option(help="Directory of the takeover journal; implies --takeover.", rich_help_panel=_TAKEOVER)
-]
-AttachOption = Annotated[
-    bool,
-    typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.", rich_help_panel=_TAKEOVER),
-]
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    heading: ClassVar[str] = "Memory and consistency"
+
+    buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = ""
+    no_prefetch: Annotated[
+        bool, typer.Option("--no-prefetch", help="Do not load whole models and directories of samples ahead of their readers.")
+    ] = False
+    passthrough: Annotated[
+        str,
+        typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0"),
+    ] = ""
+    attr_cache: Annotated[str, typer.Option(help="How long the kernel caches attributes.", show_default="1s")] = ""
+    entry_cache: Annotated[str, typer.Option(help="How long the kernel caches names.", show_default="1s")] = ""
+    consistency: Annotated[
+        str, typer.Option(help="Consistency of reads at a mirror: local, session or strong.", show_default="session")
+    ] = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SquashOptions:
+    heading: ClassVar[str] = "Squashed users"
+
+    squash: Annotated[str, typer.Option(help="Users to squash: none, root or all.", show_default="none")] = ""
+    anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534
+    anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534
+
+    def parsed(self) -> Squash:
+        """Raises ClientError."""
+        from keelfs.client.squash import WHO, Squash
+
+        who = self.squash or settings().squash
+        if who not in WHO:
+            raise ClientError(f"--squash {who!r} is not one of {', '.join(WHO)}", exit_code=ExitCode.USAGE)
+        return Squash(who, self.anon_uid, self.anon_gid)
+
+
+@dataclass(frozen=True, slots=True)
+class TakeoverOptions:
+    heading: ClassVar[str] = "Takeover"
+
+    takeover: Annotated[
+        bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
+    ] = False
+    state_dir: Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")] = ""
+    attach: Annotated[
+        bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")
+    ] = False
+
+    def directory(self, config: MountConfig) -> Path | None:
+        """Where the mount keeps its state; None without takeover. Raises ClientError."""
+        if self.attach and not self.state_dir:
+            raise ClientError("--attach needs --state-dir, where it finds the mount", exit_code=ExitCode.USAGE)
+        if self.state_dir:
+            return Path(os.path.realpath(self.state_dir))
+        return state_path(config.mountpoint) if self.takeover or (settings().takeover and config.driver == "kernel") else None
 
 
 def mountpoint_argument(text: str) -> Any:
@@ -125,14 +126,6 @@ def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
     return (*options, *(("ro",) if read_only and "ro" not in options else ()))
 
 
-def _squash(who: str, anon_uid: int, anon_gid: int) -> Squash:
-    from keelfs.client.squash import WHO, Squash
-
-    if who not in WHO:
-        raise ClientError(f"--squash {who!r} is not one of {', '.join(WHO)}", exit_code=ExitCode.USAGE)
-    return Squash(who, anon_uid, anon_gid)
-
-
 def mount(
     url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
     mountpoint: Annotated[Path, mountpoint_argument("Empty directory.")],
@@ -141,27 +134,10 @@ def mount(
     options: KernelOptions = [],  # noqa: B006
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
     cache: Group[CacheOptions],
-    buffer_size: Annotated[
-        str, typer.Option(help="Memory for write buffers and read-ahead.", rich_help_panel=_CACHING, show_default="300MiB")
-    ] = "",
-    no_prefetch: NoPrefetchOption = False,
-    passthrough: PassthroughOption = "",
-    attr_cache: AttrCacheOption = "",
-    entry_cache: EntryCacheOption = "",
-    consistency: ConsistencyOption = "",
-    squash: Annotated[
-        str, typer.Option(help="Users to squash: none, root or all.", rich_help_panel=_SQUASH, show_default="none")
-    ] = "",
-    anon_uid: Annotated[
-        int, typer.Option(help="User ID of squashed users.", rich_help_panel=_SQUASH, min=0, max=2**32 - 2)
-    ] = 65534,
-    anon_gid: Annotated[
-        int, typer.Option(help="Group ID of squashed users.", rich_help_panel=_SQUASH, min=0, max=2**32 - 2)
-    ] = 65534,
+    reads: Group[ReadOptions],
+    users: Group[SquashOptions],
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
-    takeover: TakeoverOption = False,
-    state_dir: StateDirOption = "",
-    attach: AttachOption = False,
+    takeover: Group[TakeoverOptions],
     metrics: MetricsOption = "",
     trace_slow: TraceOption = "",
     logs: Group[LogOptions],
@@ -188,13 +164,13 @@ def mount(
             cache_dir=cache.directory(),
             cache_bytes=cache.limit_bytes(),
             group=cache.group(),
-            buffer_bytes=parse_size(buffer_size or defaults.buffer_size),
-            prefetch=not no_prefetch,
-            passthrough_bytes=parse_size(passthrough or defaults.passthrough),
-            attr_ttl_s=parse_duration(attr_cache or defaults.attr_cache),
-            entry_ttl_s=parse_duration(entry_cache or defaults.entry_cache),
-            consistency=consistency or defaults.consistency,
-            squash=_squash(squash or defaults.squash, anon_uid, anon_gid),
+            buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),
+            prefetch=not reads.no_prefetch,
+            passthrough_bytes=parse_size(reads.passthrough or defaults.passthrough),
+            attr_ttl_s=parse_duration(reads.attr_cache or defaults.attr_cache),
+            entry_ttl_s=parse_duration(reads.entry_cache or defaults.entry_cache),
+            consistency=reads.consistency or defaults.consistency,
+            squash=users.parsed(),
             driver=driver or defaults.driver,
             access=defaults.access(parsed.addresses),
             keys=defaults.key_source(),
@@ -204,9 +180,8 @@ def mount(
             statistics_socket=statistics_socket_path(mountpoint),
             exporters=_exporters(metrics, trace_slow),
         )
-        takeover = takeover or (defaults.takeover and config.driver == "kernel")
-        state = _state_dir(mountpoint, state_dir, takeover=takeover, attach=attach)
-        raise typer.Exit(_run_recorded(config, ready, state, attach=attach, fuse_fd=fuse_fd))
+        state = takeover.directory(config)
+        raise typer.Exit(_run_recorded(config, ready, state, attach=takeover.attach, fuse_fd=fuse_fd))
 
 
 @contextlib.contextmanager
@@ -217,12 +192,6 @@ def reporting(ready: Ready) -> Iterator[Ready]:
     except (ClientError, typer.BadParameter) as error:
         ready.fail(str(error))
         raise
-
-
-def _state_dir(mountpoint: Path, text: str, *, takeover: bool, attach: bool) -> Path | None:
-    if attach and not text:
-        raise ClientError("--attach needs --state-dir, where it finds the mount", exit_code=ExitCode.USAGE)
-    return Path(os.path.realpath(text)) if text else state_path(mountpoint) if takeover else None
 
 
 def _run_recorded(config: MountConfig, ready: Ready, state: Path | None, *, attach: bool, fuse_fd: int) -> int:

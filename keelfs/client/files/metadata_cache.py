@@ -7,7 +7,6 @@ consistent with each other and invalidates those of the kernel. It sends no requ
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
@@ -55,7 +54,6 @@ class MetadataCache:
         entries_max: int = ENTRIES_MAX,
         huge: int = HUGE,
         kernel_ttl_s: float = 0.0,
-        clock: Callable[[], float] = time.monotonic,
         hold_after_s: float = HOLD_AFTER_S,
     ) -> None:
         """`kernel_ttl_s`: how long the kernel caches names and attributes that are not invalidated."""
