@@ -126,7 +126,7 @@ LEADER: Final[Group[Server, _Leader]] = Group(
             "keelfs_mirrors_lapsed",
             "gauge",
             "Mirrors that are so far behind that deleted data is no longer kept for them.",
-            lambda it: len(it.state.followed_by.lapsed),
+            lambda it: len(it.state.mirroring.followed_by.lapsed),
         ),
     ),
 )
@@ -154,7 +154,7 @@ async def _volumes(server: Server) -> _Figures | None:
     if (state := server.leader_state) is None:
         return None
     figures: _Figures = defaultdict(lambda: defaultdict(list))
-    labels, owns_data = server.resources.totals.labels, state.owns_data
+    labels, owns_data = server.resources.totals.labels, state.owns_data()
     async for volume in paced([one for one in reads.volumes(server.store) if not one.destroyed]):
         label = labels.get(volume.id, OTHER)
         for name, value in _figures(server, volume, is_backed_up=owns_data and volume.is_live).items():
@@ -162,7 +162,7 @@ async def _volumes(server: Server) -> _Figures | None:
                 figures[name][label].append(value)
         if (ratio := capacity_ratio(server.store, volume.id)) is not None:
             figures["quota"][label, "volume"].append(ratio)
-        for one in state.limit_survey.fullest(volume.id):
+        for one in state.background.limit_survey.fullest(volume.id):
             figures["quota"][label, _KINDS[one.kind]].append(one.ratio)
     return figures
 
@@ -227,12 +227,12 @@ class _Mirror(NamedTuple):
 
 def _mirror(server: Server) -> _Mirror | None:
     state, at = server.leader_state, mirror.find(server.store)
-    if state is None or state.follower is None or at is None:
+    if state is None or state.mirroring.follower is None or at is None:
         return None
-    follower = state.follower
+    follower = state.mirroring.follower
     lag_s = follower.behind_ns(at) / 1e9 + follower.silent_s
     is_whole = at.store is not None and at.store.whole
-    return _Mirror(lag_s, bool(at.halted) or follower.heard.needs_copy, state.copying.status(at), is_whole)
+    return _Mirror(lag_s, bool(at.halted) or follower.heard.needs_copy, state.mirroring.copying.status(at), is_whole)
 
 
 MIRROR: Final[Group[Server, _Mirror]] = Group(

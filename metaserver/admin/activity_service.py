@@ -93,7 +93,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     @answering
     async def Overview(self, request: pb.OverviewRequest, call: Call) -> pb.OverviewReply:
-        leader_state, volume = self._reign(), self._number(request.volume)
+        leader_state, volume = self._leader_state(), self._number(request.volume)
         activity, shows_names = leader_state.activity, call.role is Role.ADMIN
         load, recent = activity.load(), activity.recent(volume)
         span_s = load.span_s
@@ -150,7 +150,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         async for one in paced(volumes):
             if (ratio := capacity_ratio(self._txn, one.id) or 0.0) >= hints.NEARLY_FULL:
                 capacities.append((ratio, one.name))
-            fullest = leader_state.limit_survey.fullest(one.id)
+            fullest = leader_state.background.limit_survey.fullest(one.id)
             quotas += [(quota, one.name) for quota in fullest if quota.ratio >= hints.NEARLY_FULL]
         quotas = sorted(quotas, reverse=True)[: hints.NAMED_MAX]
         found = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
@@ -169,7 +169,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     @answering
     async def Mounts(self, request: pb.MountsRequest, context: object) -> pb.MountsReply:
-        leader_state, volume, wanted = self._reign(), self._number(request.volume), request.search.casefold()
+        leader_state, volume, wanted = self._leader_state(), self._number(request.volume), request.search.casefold()
         order = ORDERS.get(request.sort or "latency")
         if order is None:
             message = f"mounts cannot be sorted by {request.sort[:40]!r}; choose one of {', '.join(ORDERS)}"
@@ -204,7 +204,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             volume=volume,
             connected=session.stream is not None,
             silent_ms=int(seen.silent_s * 1000),
-            open_files=leader_state.open_files.count_of_session(session.id),
+            open_files=leader_state.tables.open_files.count_of_session(session.id),
             directories_leased=leader_state.leases.count(session.id),
             reports=session.reports.has_reported,
             all=_together(operations, recent.span_s),
@@ -223,7 +223,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     @answering
     async def History(self, request: pb.HistoryRequest, context: object) -> pb.HistoryReply:
-        self._reign()
+        self._leader_state()
         volume = self._find(request.volume)
         samples = self._history.samples(volume)
         if volume.destroyed or not samples:

@@ -73,7 +73,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def CreateVolume(self, request: admin_pb2.CreateVolumeRequest, call: Call) -> admin_pb2.Volume:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         name = check_volume_name(request.name)
         # Made here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
@@ -97,7 +97,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         await self._reported(request.name)
         volume = self._find(request.name)
         attached = [session for session in leader_state.sessions if session.volume == volume.id]
@@ -120,7 +120,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         await self._reported(request.name)
         volume = self._find(request.name)
         check_stores(request.settings_json)
@@ -129,7 +129,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         if _leaves_store(volume.settings_json, request.settings_json):
             await leader_state.sessions.close_dormant(volume.id)  # they could commit objects that only that store has
         keeps_leases = _concerns_only_backups(request.settings_json)
-        async with contextlib.nullcontext() if keeps_leases else leader_state.without_leases(volume.id):
+        async with contextlib.nullcontext() if keeps_leases else leader_state.leasing.suspended(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
@@ -153,13 +153,13 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def RemoveTree(self, request: admin_pb2.RemoveTreeRequest, call: Call) -> admin_pb2.RemoveTreeReply:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         await self._reported(request.volume, call)
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
-        async with leader_state.without_leases(volume.id, tops=call.tops(volume.name)):
+        async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
             reply = await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
-        if reply.kept and reply.directories and volume.id not in leader_state.reservations.owners_unlimited:
+        if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
             await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
         return reply
 
@@ -178,10 +178,10 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
-        async with leader_state.without_leases(volume.id):
+        async with leader_state.leasing.suspended(volume.id):
             return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
 
     async def _forget_slices(self, leader_state: LeaderState, volume: Volume) -> int:
@@ -242,30 +242,30 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.RunBackupReply:
-        self._reign()
+        self._leader_state()
         await self._reported(request.volume)
         return admin_pb2.RunBackupReply(backup_json=await self._dumps.back_up(self._find(request.volume).name))
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
-        return await self._dumps.begin(self._reign(), request, call.identity)
+        return await self._dumps.begin(self._leader_state(), request, call.identity)
 
     @answering
     async def LoadNodes(self, request: admin_pb2.LoadNodesRequest, context: object) -> admin_pb2.LoadProgress:
-        return await self._dumps.load(self._reign(), request)
+        return await self._dumps.load(self._leader_state(), request)
 
     @answering
     async def FinishLoad(self, request: admin_pb2.FinishLoadRequest, context: object) -> admin_pb2.Volume:
-        return await self._described(await self._dumps.finish(self._reign(), request))
+        return await self._described(await self._dumps.finish(self._leader_state(), request))
 
     # --- quotas ---
 
     @answering
     async def SetQuota(self, request: admin_pb2.SetQuotaRequest, call: Call) -> admin_pb2.Quota:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         await self._reported(request.whose.volume, call)
         volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
-        async with leader_state.without_leases(volume.id, tops=call.tops(volume.name)):
+        async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
             volume, found = self._account(request.whose, call, changes=True)
             limits = quota_accounts.changed_limits(found.held, request)
             change = ops.SetQuota(volume.id, found.kind, found.number, limits)
@@ -367,7 +367,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def Repair(self, request: raft_pb2.Repair, call: Call) -> admin_pb2.RepairReply:
         # Completed even if the caller disconnects: memory must follow the state.
-        return await asyncio.shield(asyncio.create_task(self._repair(self._reign(), request, call.identity)))
+        return await asyncio.shield(asyncio.create_task(self._repair(self._leader_state(), request, call.identity)))
 
     async def _repair(self, leader_state: LeaderState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
         op = log_format.decode_repair(request)
@@ -386,7 +386,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, call: Call) -> admin_pb2.InodeInfoReply:
         await self._reported(request.volume, call)
-        leader_state = self._reign() if request.at_leader else self._leadership.leader_state
+        leader_state = self._leader_state() if request.at_leader else self._leadership.leader_state
         inode, scope = self._seen(request, call)
         return await inode_info.described(self._txn, inode, leader_state, scope)
 

@@ -84,7 +84,7 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def AddMember(self, request: admin_pb2.AddMemberRequest, context: object) -> admin_pb2.MembersReply:
         """Add a learner."""
-        self._reign()
+        self._leader_state()
         try:
             incarnation = str(uuid.UUID(request.incarnation))
         except ValueError:
@@ -97,14 +97,14 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def PromoteMember(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
         """Make a learner a voter."""
-        self._reign()
+        self._leader_state()
         return await self._change("promoted", request.name, lambda now: membership.promote(now, request.name), request.force)
 
     @answering
     async def RemoveMember(self, request: admin_pb2.MemberRequest, call: Call) -> admin_pb2.MembersReply:
-        leader_state, name = self._reign(), NODE + request.name
+        leader_state, name = self._leader_state(), NODE + request.name
         members = self._require_cluster().membership.members
-        async with leader_state.followed_by.granting:
+        async with leader_state.mirroring.followed_by.granting:
             if any(one.name == request.name for one in members) and grant_table.of_name(self._txn, name):
                 await leader_state.writes.call(ops.RevokeGrant(name), by=call.identity)  # first: a leader may remove itself
             return await self._change("removed", request.name, lambda now: membership.remove(now, request.name), request.force)
@@ -118,7 +118,7 @@ class ClusterAdmin(AdminPortService):
 
     @answering
     async def TransferLeadership(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
-        self._reign()
+        self._leader_state()
         name = await self._require_cluster().transfer(request.name)
         _log.info("leadership was transferred", to=name)
         return self.members()
@@ -126,7 +126,7 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def Finalize(self, request: admin_pb2.FinalizeRequest, call: Call) -> admin_pb2.FinalizeReply:
         """Raise the state's format to this release's newest, if every member is connected and supports it."""
-        leader_state, before, newest = self._reign(), formats.of_state(self._txn), formats.NEWEST
+        leader_state, before, newest = self._leader_state(), formats.of_state(self._txn), formats.NEWEST
         for name, peer in (self._cluster.progress() if self._cluster is not None else {}).items():
             if not peer.reachable:
                 why = f"node {name} is not connected, so its release is unknown; start it, or remove it from the cluster"
@@ -155,7 +155,7 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
         """Log a marker."""
-        self._reign()
+        self._leader_state()
         return admin_pb2.MarkDigestReply(index=await self._local.mark())
 
     @answering

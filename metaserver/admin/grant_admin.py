@@ -48,7 +48,7 @@ class GrantAdmin(AdminPortService):
         await self._current()
         if not request.name:
             return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.every(self._txn)))
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         own = [one for one in leader_state.sessions if Caller(one.identity).name == request.name]
         return admin_pb2.ListGrantsReply(
             grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
@@ -83,7 +83,7 @@ class GrantAdmin(AdminPortService):
         except FsError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            streams = self._reign().streams
+            streams = self._leader_state().streams
             self._resources.policy.suspended.update(gone)
             streams.review_name(op.name)
             message = (
@@ -94,14 +94,14 @@ class GrantAdmin(AdminPortService):
             raise AdminError(errno.ENOSPC, "disk", message) from error
 
     async def _require_source(self) -> None:
-        self._reign()
+        self._leader_state()
         await self._current()
         if (followed := mirror.find(self._txn)) is not None:
             message = f"this cluster is a mirror, and has the grants of its source; change them at {followed.source}"
             raise AdminError(errno.EROFS, "mirror", message)
 
     async def _apply(self, op: ops.Op, call: Call) -> ops.Result:
-        result = await self._reign().writes.call(op, by=call.identity)
+        result = await self._leader_state().writes.call(op, by=call.identity)
         if result.errno:
             raise FsError(result.errno, result.detail)
         return result

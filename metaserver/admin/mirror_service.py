@@ -50,8 +50,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Status(self, request: changelog_pb2.MirrorStatusRequest, context: object) -> changelog_pb2.MirrorStatusReply:
-        leader_state = self._reign()
-        follower, at = leader_state.follower, mirror.find(self._txn)
+        leader_state = self._leader_state()
+        follower, at = leader_state.mirroring.follower, mirror.find(self._txn)
         if follower is None or at is None:
             return self._status_of_owner(leader_state)
         heard = follower.heard
@@ -66,12 +66,12 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             trouble=at.halted or heard.trouble,
             halted=bool(at.halted),
             needs_copy=bool(at.halted) or heard.needs_copy,
-            lapsed=leader_state.reports is not None and leader_state.reports.lapsed,
+            lapsed=leader_state.mirroring.reports is not None and leader_state.mirroring.reports.lapsed,
             epoch=succession.epoch(self._txn),
             through=at.through,
             volumes=self._names(at),
-            only=await leader_state.copying.names(at),
-            **leader_state.copying.status(at),
+            only=await leader_state.mirroring.copying.names(at),
+            **leader_state.mirroring.copying.status(at),
         )
 
     def _names(self, at: mirror.Mirror) -> list[str]:
@@ -82,9 +82,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         """The status of a cluster that is no mirror: which cluster it has replaced, and which one has replaced it."""
         reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn))
         before, after = succession.taken_over(self._txn), succession.fence(self._txn)
-        if before is not None and leader_state.predecessor is not None:
-            reply.replaces, reply.fenced = before.source, leader_state.predecessor.fenced
-            reply.trouble = leader_state.predecessor.trouble
+        if before is not None and leader_state.mirroring.predecessor is not None:
+            reply.replaces, reply.fenced = before.source, leader_state.mirroring.predecessor.fenced
+            reply.trouble = leader_state.mirroring.predecessor.trouble
         if after is not None:
             reply.replaced_by, reply.replaced_by_cluster = after.source, after.cluster
             # A cluster that took its data back from this one has nothing that this one wrote.
@@ -94,8 +94,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Promote(self, request: changelog_pb2.PromoteRequest, call: Call) -> changelog_pb2.PromoteReply:
-        leader_state, at = self._reign(), mirror.find(self._txn)
-        follower = leader_state.follower
+        leader_state, at = self._leader_state(), mirror.find(self._txn)
+        follower = leader_state.mirroring.follower
         if at is None or follower is None:
             return await self._take_back(leader_state, force=request.force)
         if at.volumes:
@@ -148,7 +148,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Follow(self, request: changelog_pb2.FollowOwnerRequest, context: object) -> changelog_pb2.FollowOwnerReply:
-        follower, at = self._reign().follower, mirror.find(self._txn)
+        follower, at = self._leader_state().mirroring.follower, mirror.find(self._txn)
         if follower is None or at is None:
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror")
         if at.cluster == request.cluster:
@@ -244,18 +244,18 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             chosen.directories(request.only)
         except ValueError as error:
             raise AdminError(errno.EINVAL, "bad-choice", "a directory is chosen by its inode: VOLUME/INODE") from error
-        leader_state = self._reign()
-        await leader_state.copying.set_store(request.url, tuple(request.only))
+        leader_state = self._leader_state()
+        await leader_state.mirroring.copying.set_store(request.url, tuple(request.only))
         leader_state.streams.end_streams(MOVED)
         return changelog_pb2.SetStoreReply()
 
     @answering
     async def Arrived(self, request: changelog_pb2.ArrivedRequest, context: object) -> changelog_pb2.ArrivedReply:
-        return self._reign().copying.arrived(request.after)
+        return self._leader_state().mirroring.copying.arrived(request.after)
 
     @answering
     async def Copied(self, request: changelog_pb2.CopyReport, context: object) -> changelog_pb2.CopyReportReply:
-        await self._reign().copying.report(request)
+        await self._leader_state().mirroring.copying.report(request)
         return changelog_pb2.CopyReportReply()
 
     # --- for the operator of a source ---
@@ -263,12 +263,12 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def List(self, request: changelog_pb2.ListMirrorsRequest, context: object) -> changelog_pb2.ListMirrorsReply:
         newest, newest_ns = self._resources.last_record(), machine.last_time(self._txn)
-        known = [] if mirror.find(self._txn) is not None else self._reign().followed_by.known()
+        known = [] if mirror.find(self._txn) is not None else self._leader_state().mirroring.followed_by.known()
         return changelog_pb2.ListMirrorsReply(mirrors=[_described(one, newest, newest_ns) for one in known])
 
     @answering
     async def Forget(self, request: changelog_pb2.ForgetMirrorRequest, context: object) -> changelog_pb2.ForgetMirrorReply:
-        mirrors = self._reign().followed_by
+        mirrors = self._leader_state().mirroring.followed_by
         found = [one.cluster for one in mirrors.known() if request.cluster and one.cluster.startswith(request.cluster)]
         if len(found) != 1:
             text = f"{len(found) or 'no'} known mirrors have an id that begins with {request.cluster[:64]!r}"
@@ -281,16 +281,16 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Report(self, request: changelog_pb2.ReportRequest, call: Call) -> changelog_pb2.ReportReply:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         if not request.node or call.grants[0].mode is not Mode.READ_WRITE:
             request.node = call.identity
-        if leader_state.reports is not None:
-            return await leader_state.reports.pass_on(request)
+        if leader_state.mirroring.reports is not None:
+            return await leader_state.mirroring.reports.pass_on(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
-        counts = await leader_state.followed_by.report(
+        counts = await leader_state.mirroring.followed_by.report(
             request.cluster, request.source, request.index, request.now_ns, through=request.through, node=request.node
         )
-        async with leader_state.followed_by.granting:
+        async with leader_state.mirroring.followed_by.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
         return changelog_pb2.ReportReply(lapsed=not counts)
 
@@ -306,7 +306,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Replace(self, request: changelog_pb2.ReplaceRequest, context: object) -> changelog_pb2.ReplaceReply:
-        leader_state = self._reign()
+        leader_state = self._leader_state()
         if request.cluster != self._resources.cluster_id():
             text = f"this is cluster {self._resources.cluster_id()}, not {request.cluster[:64]}"
             raise AdminError(errno.EINVAL, "other-cluster", text)
@@ -315,7 +315,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if request.owner.cluster == request.cluster:
             raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")
         # Afterwards this cluster would refuse the changes that holders have not sent yet.
-        async with leader_state.without_leases(*[volume.id for volume in reads.volumes(self._txn)]):
+        async with leader_state.leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
             return changelog_pb2.ReplaceReply(index=(await promotion.fence(self._resources, request.owner)).first)
 
 

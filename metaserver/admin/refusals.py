@@ -72,7 +72,7 @@ class AdminPortService:
         leader = self._leadership.leader
         return leader.admin if leader is not None else ""
 
-    def _reign(self) -> LeaderState:
+    def _leader_state(self) -> LeaderState:
         """The leader's state. Raises AdminError on other nodes."""
         leader_state = self._leadership.leader_state
         if leader_state is None:

@@ -129,7 +129,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         wal_bytes=log.log_bytes,
         store_bytes=store.stat().used_bytes,
         uptime_ms=int((resources.clock() - (leadership.opened_s or 0.0)) * 1000),
-        orphans=leader_state.orphans.count if leader_state is not None else 0 if brief else orphan_count(store),
+        orphans=leader_state.background.orphans.count if leader_state is not None else 0 if brief else orphan_count(store),
         slices_doomed=doomed,
         read_only=reason is not None,
         read_only_reason=reason or "",
@@ -145,14 +145,14 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
     told.stores_lost.extend(lost_text(one.name, owner) for one in volumes if (owner := store_lost(one.settings_json)))
     if leader_state is not None:
         told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
-        told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
-        told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
+        told.mirrors_lapsed.extend(leader_state.mirroring.followed_by.lapsed)
+        told.soft_exceeded.extend(leader_state.background.limit_survey.exceeded())
         for quota in told.soft_exceeded:
             quota.since_ns = resources.time.shown_ns(quota.since_ns)
         _add_leases(told, leader_state.leases)
         for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
             told.set_aside.add(client=client, path=path, place=place)
-        told.inodes_shared = leader_state.interest.watches
+        told.inodes_shared = leader_state.tables.interest.watches
         listed = leader_state.streams.all_sessions()
         if brief:
             listed = await _count_by_ca(told, listed)
@@ -194,7 +194,7 @@ async def sessions(
     """The status of these sessions."""
     names = {volume.id: volume.name for volume in reads.volumes(txn)}
     async for session in paced(wanted):
-        group, members = leader_state.groups.of_session(session.id)
+        group, members = leader_state.tables.groups.of_session(session.id)
         yield admin_pb2.SessionStatus(
             session=session.id,
             identity=session.identity,
@@ -202,7 +202,7 @@ async def sessions(
             volume=names.get(session.volume, str(session.volume)),
             connected=session.stream is not None,
             silent_ms=int(leader_state.sessions.silent_s(session) * 1000),
-            open_files=leader_state.open_files.count_of_session(session.id),
+            open_files=leader_state.tables.open_files.count_of_session(session.id),
             cache_group=group,
             cache_group_members=members,
             results_kept=reads.results_kept(txn, session.id),

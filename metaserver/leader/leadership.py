@@ -69,7 +69,7 @@ class Leadership:
 
     def heard(self) -> Heard | None:
         """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""
-        follower = self.leader_state.follower if self.leader_state is not None else None
+        follower = self.leader_state.mirroring.follower if self.leader_state is not None else None
         return follower.heard if follower is not None else None
 
     def current(self) -> SessionStreams | Ending:
@@ -176,7 +176,7 @@ class Leadership:
         leader_state = LeaderState(self._resources)
         leader_state.begin()
         self._applier.observers = leader_state.observers
-        if leader_state.mirrors is not None:
+        if leader_state.is_mirror:
             self._applier.observers.add(self)
         self.leader_state = leader_state
         self.leaderships += 1

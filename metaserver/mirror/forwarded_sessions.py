@@ -45,7 +45,7 @@ class ForwardedSessions:
     def __init__(
         self,
         txn: ReadTxn,
-        sessions: Callable[[], Sessions],
+        sessions: Sessions,
         source: OtherCluster,
         is_heard: Callable[[], bool],
         found: Callable[[str], None],
@@ -65,7 +65,7 @@ class ForwardedSessions:
     async def open(self, attach: meta_pb2.Attach, permit: Permit) -> ForwardedSession | None:
         """Open the forwarded session of a mount that attaches. Returns None if the mount gets, or has, a local session. Raises
         AttachRefused."""
-        if attach.consistency == meta_pb2.LOCAL or self._sessions().get(attach.session) is not None:
+        if attach.consistency == meta_pb2.LOCAL or self._sessions.get(attach.session) is not None:
             return None
         strong = attach.consistency == meta_pb2.STRONG
         volume, identity = permit.subtree.volume, permit.caller.identity
@@ -75,7 +75,7 @@ class ForwardedSessions:
             if kept is None or kept.identity != identity:
                 return None
             forwarded = ForwardedSession(
-                kept, None, strong=strong, ttl_s=self._sessions().ttl_s, limited=False, arrived=self._arrived
+                kept, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False, arrived=self._arrived
             )
         else:
             source, attached = found
@@ -126,9 +126,9 @@ class ForwardedSessions:
                 if forwarded.is_cut_off and forwarded.session.stream is not None:
                     forwarded.session.stream.end(BACK)
             for number in tuple(self._stand_ins):
-                session = self._sessions().get(number)
+                session = self._sessions.get(number)
                 if session is not None:
-                    await self._sessions().close(session, expired=True)
+                    await self._sessions.close(session, expired=True)
                 self._stand_ins.discard(number)
 
     async def close(self) -> None:

@@ -16,7 +16,7 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Session
 from keelfs.core.volumes import CLUSTER
-from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.observers import Handler
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.raft.api import Replicator
 
@@ -25,14 +25,14 @@ FIRST_SESSION: Final = 1 << 62
 
 
 class MirrorWrites(Writes):
-    """Replaces Writes while this cluster is a mirror. `handlers` are those of Sessions, for the sessions that begin and end."""
+    """Replaces Writes while this cluster is a mirror. `on_session` gets each OpenSession and CloseSession."""
 
-    def __init__(self, replicator: Replicator, clock_ns: Callable[[], int], source: str) -> None:
+    def __init__(self, replicator: Replicator, clock_ns: Callable[[], int], source: str, on_session: Handler) -> None:
         super().__init__(replicator, clock_ns)
         self._source = source
         self._sessions: dict[int, Session] = {}
         self._numbers = itertools.count(FIRST_SESSION + clock_ns())  # a later leader uses other numbers
-        self.handlers: Handlers = {}
+        self._on_session = on_session
 
     def session(self, number: int) -> Session | None:
         return self._sessions.get(number)
@@ -58,7 +58,7 @@ class MirrorWrites(Writes):
                 return self._refusal()
 
     def _tell(self, op: ops.Op, result: Result) -> Result:
-        self.handlers[type(op)](Item(0, 0, 0, op), result)
+        self._on_session(Item(0, 0, 0, op), result)
         return result
 
     def _refusal(self) -> Result:

@@ -60,6 +60,8 @@ from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stop
 
 _log = get_logger(__name__)
 
+MEMBERS_INTERVAL_S: Final = 1.0
+_SESSIONS_STEP: Final = 256
 REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
 #: A stream's frames without work cost its identity nothing, at about the rate at which a mount renews and reports. Otherwise
 #: thousands of idle mounts would use up their identity's share.
@@ -114,6 +116,7 @@ class SessionStreams:
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks = BackgroundTasks()
         self._closed: Ending | None = None
+        self._told_addresses, self._told_sessions = tuple(resources.addresses()), 0
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -129,9 +132,23 @@ class SessionStreams:
         for stream in tuple(self._streams):
             stream.end(ending)
 
+    def give_up_stalled(self) -> None:
+        """Fail waiting operations when an entry has had no result for too long."""
+        limit_s = self._resources.config.wait_max_s
+        if self._writes.stalled_s < limit_s:
+            return
+        reason = f"the cluster has not accepted an entry for {limit_s:g} s"
+        _log.warning("closing all streams, because the log accepts no entries", waiting=self._writes.queued, seconds=limit_s)
+        self.end_streams(Ending(End.UNAVAILABLE, "no-quorum", reason))
+        self._writes.give_up(NoQuorum(reason))
+
     def announce_members(self) -> None:
-        """Send every client the current addresses of the nodes, and the number of sessions."""
-        members = Notification(members=meta_pb2.Members(addresses=self._resources.addresses(), sessions=len(self._sessions)))
+        """Send clients the nodes' addresses when they have changed, and the number of sessions when it has changed a lot."""
+        addresses, sessions, told = tuple(self._resources.addresses()), len(self._sessions), self._told_sessions
+        if addresses == self._told_addresses and abs(sessions - told) <= max(_SESSIONS_STEP, told // 2):
+            return
+        self._told_addresses, self._told_sessions = addresses, sessions
+        members = Notification(members=meta_pb2.Members(addresses=addresses, sessions=sessions))
         for stream in self._streams:
             stream.notify(members)
 
@@ -140,14 +157,6 @@ class SessionStreams:
         for stream in self._streams:
             if stream.volume == volume:
                 stream.notify(Notification(limits_changed=meta_pb2.LimitsChanged(limited=limited)))
-
-    def want_room(self, session: int, pool: int) -> bool:
-        """Ask a session to return unused quota reservations. Returns False if it has no stream now."""
-        live = self._sessions.get(session)
-        if live is None or live.stream is None:
-            return False
-        live.stream.notify(Notification(room_wanted=meta_pb2.RoomWanted(pool=pool)))
-        return True
 
     @property
     def handlers(self) -> Handlers:

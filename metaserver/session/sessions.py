@@ -128,8 +128,7 @@ class LiveSession:
 
 
 class Sessions:
-    """The table of open sessions. `clock` returns monotonic seconds. `on_closed(session)` is called when a session has ended.
-    `on_all_back` is called once, when every session from before this leadership has reconnected or ended."""
+    """The table of open sessions. `clock` returns monotonic seconds."""
 
     def __init__(
         self,
@@ -141,8 +140,12 @@ class Sessions:
         sessions_max: int,
         make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(RANDOM_BYTES),
         is_needed: Callable[[LiveSession], bool] = lambda session: True,
+        on_woken: Callable[[int], None] = lambda number: None,
+        on_closed: Callable[[LiveSession], None] = lambda session: None,
+        on_all_back: Callable[[], None] = lambda: None,
     ) -> None:
-        """`is_needed`: whether the client would lose anything if the session were closed."""
+        """`is_needed`: whether the client would lose anything if the session were closed. `on_woken`: a dormant session is
+        open again. `on_all_back` is called once, when every session from before this leadership has reconnected or ended."""
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
@@ -156,9 +159,9 @@ class Sessions:
         self._awaited = 0
         self._returned, self._returned_s = 0, -math.inf  # awaited sessions that are back, and when the last one came
         self.ttl_s = ttl_s
-        self.on_closed: list[Callable[[LiveSession], None]] = []
-        self.on_all_back: list[Callable[[], None]] = []
-        self.on_woken: list[Callable[[int], None]] = []
+        self._on_woken = on_woken
+        self._on_closed = on_closed
+        self._on_all_back = on_all_back
         self.dormant: Final = DormantSessions(clock)
 
     def load(self, records: Iterable[Session]) -> None:
@@ -172,7 +175,7 @@ class Sessions:
             self._by_secret[lease_period.random_part(record.secret)] = record.session
         self._awaited = len(self._live)
         if not self._awaited:
-            self._all_back()
+            self._on_all_back()
 
     def __iter__(self) -> Iterator[LiveSession]:
         return iter(self._live.values())
@@ -350,8 +353,7 @@ class Sessions:
         if item.op.wakes:
             self.dormant.remove(number)
             self._live[number].used = self._live[number].has_leased = True
-            for hook in self.on_woken:
-                hook(number)
+            self._on_woken(number)
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
     def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:
@@ -400,6 +402,20 @@ class Sessions:
             self._closed(session, expired=expired)
         with contextlib.suppress(ReplicationError):  # `sweep` continues
             await self._finish_closing(session.id)
+
+    async def run(self) -> None:
+        """Expire sessions until cancelled."""
+        interval_s = min(max(self.ttl_s / 8, 0.05), 5.0)
+        while True:
+            before_s = self._clock()
+            await asyncio.sleep(interval_s)
+            late_s = self._clock() - before_s - interval_s
+            if late_s > interval_s:
+                _log.warning(
+                    "the server was suspended or had too little CPU time; sessions are extended", seconds=round(late_s, 1)
+                )
+                self.forgive(late_s)
+            await self.sweep()
 
     def forgive(self, seconds: float) -> None:
         """Do not count `seconds` as silence of the clients, because this process or the machine was suspended."""
@@ -460,8 +476,7 @@ class Sessions:
                 session.stream.notify(Notification(session_expired=SessionExpired(reason=EXPIRED.detail)))
             session.stream.end(EXPIRED if expired else DETACHED)
             session.stream = None
-        for hook in self.on_closed:
-            hook(session)
+        self._on_closed(session)
         self._is_back(session)
         _log.info("session expired" if expired else "session closed", session=session.id, client=session.client)
 
@@ -470,8 +485,4 @@ class Sessions:
             session.awaited = False
             self._awaited -= 1
             if not self._awaited:
-                self._all_back()
-
-    def _all_back(self) -> None:
-        for hook in self.on_all_back:
-            hook()
+                self._on_all_back()

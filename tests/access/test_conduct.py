@@ -90,13 +90,13 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
     monkeypatch.setattr(conduct, "DELAY_MAX_S", 0)
     monkeypatch.setattr(acknowledgements, "SLOW_S", 0.1)
     writer, reader = await claim(site, "a", "writer", acknowledges=True), await claim(site, "a", acknowledges=True)
-    waiting = site.server.leader_state.acknowledgements
+    waiting = site.server.leader_state.tables.acknowledgements
     await reader.lookup(b"f")
     stream = live(site, reader).stream
     await writer.send_requests(pb.Request(id=99, seq=99, create=pb.Create(parent=writer.root, name=b"f")))
     await until(lambda: waiting.look() and stream.ending is UNCACHED, "the end of the stream")
     waiting.leave(stream)
-    site.server.leader_state.interest.leave(stream)  # as when its lease has run out
+    site.server.leader_state.tables.interest.leave(stream)  # as when its lease has run out
     resume = {"session": reader.attached.session, "secret": reader.attached.secret}
     for again in [await claim(site, "a", acknowledges=True, **how) for how in (resume, {})]:
         assert (again.attached.uncached, again.attached.renews, again.attached.cached_opens) == (True, False, False)

@@ -59,7 +59,7 @@ def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -
 
 
 async def survey(site: Site) -> None:
-    await site.server.leader_state.budgets.survey(site.server.leader_state.streams.fence)
+    await site.server.leader_state.tables.budgets.survey(site.server.leader_state.streams.fence)
 
 
 async def attach_many(site: Site, name: str, count: int) -> list[Peer]:
@@ -256,7 +256,7 @@ async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> No
     assert (await confined.read(getattr=pb.GetAttr(ino=ino))).errno == errno.ENOENT
     assert ino_of(await other.lookup(b"f")) == ino
     assert not other.notes
-    assert not invariants.check(site.server.leader_state.lessor.txn)
+    assert not invariants.check(site.server.leader_state.leasing.lessor.txn)
 
 
 async def test_a_name_gets_half_of_the_admin_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -308,7 +308,7 @@ async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> N
     number = await scene.pack({ino: b"data"})
     ownership.write(scene.store, "vol", ownership.Owner("another", scene.uuid))
     await scene.truncate(ino, 0)
-    await until(lambda: scene.site.server.leader_state.deletes.claimed)
+    await until(lambda: scene.site.server.leader_state.background.deletes.claimed)
     assert "keelfs volume claim" in (await scene.eve.read(probe_store=pb.ProbeStore(writing=True))).detail
     assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=1))).errno == errno.EAGAIN
     assert not (await scene.admin.read(claim_deletes=pb.ClaimDeletes())).doomed

@@ -96,7 +96,7 @@ async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
 
 async def test_two_claims_of_one_identity_are_not_alone(site: Site) -> None:
     state = site.server.leader_state
-    state.budgets._places.clear()  # the administrator has left
+    state.tables.budgets._places.clear()  # the administrator has left
     share = live(site, await claim(site, "a")).stream.lane.share
     await claim(site, "a", "other")
     assert share.allowance == ALONE

@@ -176,7 +176,7 @@ async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder:
 
 async def test_a_new_token_resumes_the_session_of_an_expired_one(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     peer = await holder.attach(signed(holder.certs))
-    monkeypatch.setattr(holder.site.server.leader_state.permits.policy, "clock", lambda: time.time() + 700)
+    monkeypatch.setattr(holder.site.server.leader_state.tables.permits.policy, "clock", lambda: time.time() + 700)
     assert (await peer.ending())[1] == "credential-expired"
     session = {"session": peer.attached.session, "secret": peer.attached.secret}
     assert "expired" in await holder.refusal(signed(holder.certs), **session)
@@ -231,7 +231,7 @@ async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Ho
 async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
     server, peer = holder.site.server, await holder.attach(signed(holder.certs))
     monkeypatch.setattr(server.resources.time, "clock_ns", lambda: time.time_ns() + days * 86400 * 10**9)
-    assert server.leader_state.permits.review(server.leader_state.sessions.get(peer.attached.session)) is None
+    assert server.leader_state.tables.permits.review(server.leader_state.sessions.get(peer.attached.session)) is None
     await holder.attach(signed(holder.certs))
 
 

@@ -193,7 +193,7 @@ async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no
     async with scene.eve(acknowledges=True) as eve:
         ino_of(await eve.ask(pb.Lookup(parent=scene.own.top, name=b"file")))
         moving = asyncio.create_task(scene.admin.change(rename=rename))
-        await until(lambda: scene.site.server.leader_state.acknowledgements.unfinished)
+        await until(lambda: scene.site.server.leader_state.tables.acknowledgements.unfinished)
         assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
         ino_of(await eve.ask(pb.Open(ino=scene.own.file)))
         eve.send(released=[scene.own.file], heard=2**32)
@@ -453,7 +453,7 @@ async def test_a_session_ends_with_its_grant(scene: Scene, how: str, monkeypatch
         if how == "revoked":
             await site.revoke("eve")
         elif how == "expired":
-            monkeypatch.setattr(site.server.leader_state.permits.policy, "clock", lambda: soon_s)
+            monkeypatch.setattr(site.server.leader_state.tables.permits.policy, "clock", lambda: soon_s)
         else:
             await site.grant("eve", path=b"home", networks=("10.0.0.0/8",))
         assert (await eve.ended()).code == pb.End.PERMISSION_DENIED

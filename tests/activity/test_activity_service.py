@@ -74,7 +74,7 @@ async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, m
     monkeypatch.setattr(table, "SLOW_RECALL_S", 0.05)
     monkeypatch.setattr(lease_period, "LEASE_S", 600)
     async with serving(tmp_path) as harness, line(harness) as call:
-        await harness.server.leader_state.limit_survey.look()
+        await harness.server.leader_state.background.limit_survey.look()
         holder, other = await harness.peer(acknowledges=True, leases=True), await harness.peer()
         leased = await mkdir(holder, b"d")
         await call.ok("Activity.Overview")
@@ -138,7 +138,7 @@ async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeyp
                 await peer.create(b"lock", shared)
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
             await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": shared}, inodes=5)
-            await site.server.leader_state.limit_survey.look()
+            await site.server.leader_state.background.limit_survey.look()
             seen, hidden = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
             await peers[0].change(rename=meta_pb2.Rename(parent=peers[0].root, name=b"data", parent2=peers[0].root, name2=b"x"))
             assert (await admin.ok("Activity.Overview")).growing[0].path == b"/x/secret-run"

@@ -49,7 +49,7 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         peer = await site.admin.peer()
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
-        await site.server.leader_state.limit_survey.look()
+        await site.server.leader_state.background.limit_survey.look()
         await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5)
         for name in ("stranger", "admin"):
             with pytest.raises(Disconnected):
@@ -88,7 +88,7 @@ async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_
         assert {name: row for name, row in found.rows().items() if "_mirror_" in name} == documented(OF_MIRRORS)
         assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
         assert found("keelfs_backup_late") is None
-        follower = copy.server.leader_state.follower
+        follower = copy.server.leader_state.mirroring.follower
         await until(lambda: not follower.heard.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)
         await until(lambda: follower.heard.trouble)

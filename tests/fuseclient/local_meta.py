@@ -61,7 +61,7 @@ class _Writes(Writes):
 
 
 class _Leader(LeaderState):
-    def _make_writes(self) -> Writes:
+    def _make_writes(self, source) -> Writes:
         return _Writes(self._resources.replicator, time.time_ns, wall_ns=self._resources.time.wall_ns)
 
 
@@ -209,7 +209,7 @@ class LocalMeta:
         return [one for frame in frames for one in frame.responses]
 
     def _reap(self) -> None:
-        unused = tuple([ino for ino in reads.orphans(self.store) if not self.leader.open_files.held(ino)])
+        unused = tuple([ino for ino in reads.orphans(self.store) if not self.leader.tables.open_files.held(ino)])
         if unused:
             self.writes.apply(ops.Item(0, 0, 0, ops.Reap(unused, 1 << 30)))
 

@@ -36,7 +36,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     async with scene(tmp_path) as made:
         await made.two.write("f", OLD)
         assert await made.one.read("f") == OLD
-        await until(lambda: not len(made.harness.server.leader_state.open_files))
+        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))
         made.one.fs.known.late_holds._after_s = 3600
         yield made
 
@@ -44,7 +44,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 async def cached_open(both: Scene) -> tuple[int, int]:
     ino = await both.one.ino("f")
     opened = await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
-    assert not both.harness.server.leader_state.open_files.held(ino)
+    assert not both.harness.server.leader_state.tables.open_files.held(ino)
     return ino, opened.fh
 
 
@@ -99,14 +99,14 @@ async def test_the_file_outlives_its_name(both: Scene, remover: str, how: str) -
 async def test_a_file_that_is_only_cached_is_kept_no_longer_than_its_removal_takes(both: Scene) -> None:
     ino = await both.one.ino("f")
     await both.two.unlink("f")
-    await until(lambda: not both.harness.server.leader_state.acknowledgements.unfinished)
-    assert not both.harness.server.leader_state.open_files.held(ino)
+    await until(lambda: not both.harness.server.leader_state.tables.acknowledgements.unfinished)
+    assert not both.harness.server.leader_state.tables.open_files.held(ino)
 
 
 async def test_a_new_stream_lists_the_file(both: Scene) -> None:
     ino, fh = await cached_open(both)
     both.harness.server.leader_state.streams.end_streams(MOVED)
-    await until(lambda: both.harness.server.leader_state.open_files.held(ino))
+    await until(lambda: both.harness.server.leader_state.tables.open_files.held(ino))
     await both.two.unlink("f")
     await assert_survives(both, ino, fh)
 
@@ -154,8 +154,8 @@ async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
     async with both.harness.admin_stub() as stub:
         await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/f", skip_trash=True))
     leader = both.harness.server.leader_state
-    await until(lambda: not leader.acknowledgements.unfinished)
-    assert leader.open_files.held(ino)
+    await until(lambda: not leader.tables.acknowledgements.unfinished)
+    assert leader.tables.open_files.held(ino)
     await both.one.fs.known.late_holds.reported()
     assert await read(both.one.fs, ino, fh, 0, 1 << 20) == OLD
     await close(both.one.fs, ino, fh)

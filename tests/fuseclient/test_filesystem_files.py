@@ -294,7 +294,7 @@ async def test_o_sync_stores_before_it_returns(fs: FileSystem, meta: LocalMeta) 
 
 async def test_o_sync_waits_for_the_servers_in_a_leased_directory() -> None:
     meta = LocalMeta(leases=True)
-    meta.leader.reservations.unlimited.add(meta.volume)
+    meta.leader.tables.reservations.unlimited.add(meta.volume)
     fs = mount(meta)
     leased = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     assert len(meta.router.state.directories) == 1

@@ -303,7 +303,7 @@ class Beside:
         for side in self.sides:
             for at in self.open:
                 assert side.meta.exists(side.inodes[at]), f"an open file is gone {side is self.plain}"
-                assert side.meta.leader.open_files.held(side.inodes[at])
+                assert side.meta.leader.tables.open_files.held(side.inodes[at])
         assert {self.leasing.known(ino): n for ino, n in self.leasing.meta.holds.items()} == {
             self.plain.known(ino): n for ino, n in self.plain.meta.holds.items()
         }

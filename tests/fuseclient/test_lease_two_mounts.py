@@ -46,7 +46,7 @@ async def both(tmp_path: Path) -> AsyncIterator[Scene]:
         await made.two.mkdir("d")
         await made.two.write("d/old", b"old")
         assert await made.one.read("d/old") == await made.two.read("d/old")
-        await until(lambda: not len(made.harness.server.leader_state.open_files))
+        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))
         yield made
 
 
@@ -108,7 +108,7 @@ async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scen
     opened = await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
     await getattr(both, remover).unlink("d/old")
     await both.one.sync()
-    assert both.harness.server.leader_state.open_files.held(ino)
+    assert both.harness.server.leader_state.tables.open_files.held(ino)
     assert await read(both.one.fs, ino, opened.fh) == b"old"
     await close(both.one.fs, ino, opened.fh)
 

@@ -42,7 +42,7 @@ class Mounted:
 
     @property
     def reserved(self) -> int:
-        return self.meta.leader.reservations.held
+        return self.meta.leader.tables.reservations.held
 
     async def open(self, name: bytes) -> tuple[int, int]:
         attr, opened = await self.fs.create(ROOT, name, 0o644, 0, os.O_RDWR | os.O_CREAT, USER)
@@ -123,7 +123,7 @@ async def test_room_that_nobody_uses_is_returned() -> None:
     await mounted.write(file, 0, UNIT)
     assert mounted.reserved > UNIT
     with pytest.raises(Refused):
-        mounted.meta.leader.reservations.reserve(mounted.meta.other, mounted.meta.path(b"f"), 64 << 20, 64 << 20)
+        mounted.meta.leader.tables.reservations.reserve(mounted.meta.other, mounted.meta.path(b"f"), 64 << 20, 64 << 20)
     mounted.meta.hear()
     await mounted.fs.known.settled()
     assert mounted.reserved == UNIT  # what is dirty
@@ -161,7 +161,7 @@ async def test_after_a_reconnect_room_is_asked_for_what_is_dirty() -> None:
 async def test_limits_may_come_and_go() -> None:
     mounted = Mounted(UNIT)
     mounted.limit(0)
-    mounted.meta.leader.reservations.no_account_limits_bytes(mounted.meta.volume)
+    mounted.meta.leader.tables.reservations.no_account_limits_bytes(mounted.meta.volume)
     mounted.meta.hear()
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 2 * UNIT) == 2 * UNIT

@@ -201,7 +201,7 @@ async def test_members_keep_sharing_without_a_server_and_return_to_it(scene: Sce
     async with serving(scene.home / "data", volume=False, listen=scene.served.listen) as again:
         leader = again.server.leader_state
         assert leader is not None
-        await until(lambda: [leader.groups.of_session(one.id) for one in leader.sessions] == [("g", 2)] * 2)
+        await until(lambda: [leader.tables.groups.of_session(one.id) for one in leader.sessions] == [("g", 2)] * 2)
         await scene.close()
 
 

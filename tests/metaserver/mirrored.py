@@ -79,5 +79,5 @@ async def equal(source, copy):
 async def promote(copy, **fields):
     async with mirror_stub(copy) as stub:
         reply = await stub.Promote(changelog_pb2.PromoteRequest(**fields))
-    await until(lambda: copy.server.leader_state.mirrors is None)
+    await until(lambda: not copy.server.leader_state.is_mirror)
     return reply

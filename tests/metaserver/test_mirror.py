@@ -179,7 +179,7 @@ async def test_a_planned_promotion_gives_the_source_time_for_its_longest_lease(t
 async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
     async with sites(tmp_path, "one", "two") as (source, one, two):
         peer = await source.peer()
-        await until(lambda: len(list(source.server.leader_state.followed_by.known())) == 2)
+        await until(lambda: len(list(source.server.leader_state.mirroring.followed_by.known())) == 2)
         made = 0
         promotion = asyncio.create_task(promote(one))
         while not (answer := await peer.create(b"f%d" % made)).errno:
@@ -191,7 +191,7 @@ async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_th
         assert (await mine.lookup(b"f%d" % made)).errno == errno.ENOENT
         assert not (await mine.create(b"after")).errno
         await equal(one, two)
-        await until(lambda: one.server.leader_state.predecessor.fenced)
+        await until(lambda: one.server.leader_state.mirroring.predecessor.fenced)
         async with source.admin_stub() as stub:
             status = await stub.Status(admin_pb2.StatusRequest())
             assert (status.read_only, one.listen in status.read_only_reason) == (True, True)
@@ -236,7 +236,7 @@ async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_pat
                 status = await stub.Status(changelog_pb2.MirrorStatusRequest())
             assert (status.replaced_by, status.epoch) == (one.admin, 0)
             assert source.server.store.index_applied > status.replaced_at > 0
-            await until(lambda: one.server.leader_state.predecessor.fenced)
+            await until(lambda: one.server.leader_state.mirroring.predecessor.fenced)
 
 
 async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_path):
@@ -265,7 +265,7 @@ async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serv
         copied(first, tmp_path / "away")
         async with serving(tmp_path / "away", volume=False) as copy:
             await equal(first, copy)
-            await until(lambda: len(list(first.server.leader_state.followed_by.known())) == 1)
+            await until(lambda: len(list(first.server.leader_state.mirroring.followed_by.known())) == 1)
             await equal(first, copy)
             source.log.quorum = False
             assert not (await promote(copy, force=True)).complete
@@ -276,7 +276,7 @@ async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serv
             peer = await source["n2"].peer()
             refused = await peer.create(b"f")
             assert (refused.errno, copy.listen in refused.detail) == (errno.EROFS, True)
-            await until(lambda: copy.server.leader_state.predecessor.fenced)
+            await until(lambda: copy.server.leader_state.mirroring.predecessor.fenced)
             assert len(source.digests) == 1
 
 
@@ -329,7 +329,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
                 copied(source, away)
                 async with serving(away, volume=False) as copy:
                     await equal(source, copy)
-                    await until(lambda: source.server.leader_state.followed_by.needed_ns() is not None)
+                    await until(lambda: source.server.leader_state.mirroring.followed_by.needed_ns() is not None)
         assert await claimed() == []
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
@@ -390,7 +390,7 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
         await source.close_peers()
         await source.server.stop()
-        await until(lambda: copy.server.leader_state.follower.heard.trouble)
+        await until(lambda: copy.server.leader_state.mirroring.follower.heard.trouble)
         with pytest.raises(grpc.aio.AioRpcError, match="lacks data"):
             await stub.Promote(changelog_pb2.PromoteRequest())
         await stub.Promote(changelog_pb2.PromoteRequest(force=True))
@@ -442,4 +442,4 @@ async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
 async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
-        await until(lambda: "silent for too long" in copy.server.leader_state.follower.heard.trouble)
+        await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.heard.trouble)

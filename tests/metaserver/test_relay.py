@@ -73,10 +73,10 @@ async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
         await there.send(meta_pb2.ClientFrame(released=[ino]))
         await until(lambda: copy.server.store.get(keys.inode(ino)))
         assert not (await here.read(open=meta_pb2.Open(ino=ino))).errno
-        await until(lambda: source.server.leader_state.open_files.held(ino))
+        await until(lambda: source.server.leader_state.tables.open_files.held(ino))
         await there.unlink(b"f")
         await there.create(b"later")
-        await until(lambda: copy.server.leader_state.mirrors)
+        await until(lambda: copy.server.leader_state.is_mirror)
         await equal(source, copy)
         assert not (await here.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         await here.send(meta_pb2.ClientFrame(released=[ino]))

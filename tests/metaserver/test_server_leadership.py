@@ -61,8 +61,8 @@ async def test_attached_and_notifications_tell_where_the_nodes_are(tmp_path):
         assert list(peer.attached.addresses) == [nodes["n1"].listen, nodes["n2"].listen]
         async with nodes["n1"].admin_stub() as stub:
             await stub.RemoveMember(admin_pb2.MemberRequest(name="n2", force=True))
-        nodes.leader_state("n1").tell_members()
-        nodes.leader_state("n1").tell_members()  # nothing new
+        nodes.leader_state("n1").streams.announce_members()
+        nodes.leader_state("n1").streams.announce_members()  # nothing new
         await peer.until(lambda: any(note.HasField("members") for note in peer.notes))
         assert [list(note.members.addresses) for note in peer.notes] == [[nodes["n1"].listen]]
 
@@ -197,7 +197,7 @@ async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_t
         assert {session.id for session in leader_state.sessions} == {first.attached.session, second.attached.session}
         back = await again(nodes["n2"], first, open_inodes=[ino])
         assert not (await back.unlink(b"f")).errno
-        assert leader_state.orphans.count == 1
+        assert leader_state.background.orphans.count == 1
         assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         async with asyncio.timeout(60):
             while len(leader_state.sessions) == 2:  # the second one never comes back
@@ -205,7 +205,7 @@ async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_t
                 await let_pass_async(0.02, "between pings")
         assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno  # held
         await back.send(meta_pb2.ClientFrame(released=[ino]))
-        await until(lambda: leader_state.orphans.count == 0)
+        await until(lambda: leader_state.background.orphans.count == 0)
 
 
 async def test_a_session_that_was_closed_by_the_old_leader_is_not_known_to_the_new_one(tmp_path):
@@ -271,7 +271,7 @@ async def test_an_open_that_waits_when_its_stream_goes_holds_nothing(tmp_path):
         await until(lambda: not len(leader_state.streams))
         nodes.log.heal()
         await settle(lambda: not leader_state.barrier.rounds)
-        assert not leader_state.open_files.held(ino)
+        assert not leader_state.tables.open_files.held(ino)
 
 
 # --- nothing waits for ever -----------------------------------------------------------------------------------------
@@ -301,7 +301,8 @@ async def test_changes_without_a_majority_end_the_stream_in_time_and_happen_once
         back = await again(nodes["n1"], peer)
         ino = ino_of(await back.lookup(b"f"))
         assert ino_of(await back.change(seq=1, create=create)) == ino
-        assert nodes.leader_state("n1").open_files.held(ino)  # the table followed the entry although nobody waited for it
+        # The table followed the entry although nobody waited for it.
+        assert nodes.leader_state("n1").tables.open_files.held(ino)
 
 
 async def test_a_session_whose_opener_gave_up_is_in_the_table_and_expires(tmp_path):

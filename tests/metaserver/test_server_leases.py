@@ -16,7 +16,7 @@ from stream_peer import Harness, Peer, channel, ino_of, serving
 from keelfs.core import entry as ops
 from keelfs.core import footprint, reads
 from keelfs.core.tree import directory
-from keelfs.metaserver.leader import leader_state as leader_module
+from keelfs.metaserver.leader import leasing
 from keelfs.metaserver.lease import lessor
 from keelfs.metaserver.lease import table as lease_table
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT
@@ -157,8 +157,8 @@ async def test_a_mount_of_a_subdirectory_waits_until_it_is_returned(tmp_path: Pa
 async def test_a_survey_that_ends_while_a_limit_is_set_allows_no_lease(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         leader_state, volume = one.harness.server.leader_state, one.mine.attached.volume_id
-        async with leader_state.without_leases(volume):
-            await leader_state.limit_survey.look()
+        async with leader_state.leasing.suspended(volume):
+            await leader_state.background.limit_survey.look()
             assert (await one.mine.mkdir(b"meanwhile"))[1] is False
         assert (await one.mine.mkdir(b"later"))[1] is True
 
@@ -304,7 +304,7 @@ async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
 def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fifth of a second, and not five."""
     monkeypatch.setattr(lease_period, "LEASE_S", 0.2)
-    monkeypatch.setattr(leader_module, "LEASE_S", 0.2)
+    monkeypatch.setattr(leasing, "LEASE_S", 0.2)
 
 
 async def test_a_holder_that_does_not_answer_loses_the_directory(short_lease: None, held: Scene) -> None:
@@ -401,7 +401,7 @@ async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: 
 
 
 async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_back(short_lease: None, held: Scene) -> None:
-    open_files, attached = held.harness.server.leader_state.open_files, held.mine.attached
+    open_files, attached = held.harness.server.leader_state.tables.open_files, held.mine.attached
     await held.mine.send(pb.ClientFrame(released=[held.below]))
     await until(lambda: not open_files.held(held.below))
     await held.mine.close()

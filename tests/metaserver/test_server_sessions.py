@@ -72,9 +72,8 @@ async def test_sessions_do_not_expire_because_the_server_was_stopped():
 
 async def test_expiry_is_logged_and_told():
     bench = Bench()
-    sessions = await table(bench)
     closed = []
-    sessions.on_closed.append(closed.append)
+    sessions = await table(bench, on_closed=closed.append)
     live, other = await opened(bench, sessions), await opened(bench, sessions)
     stream = bare_stream(volume=live.volume, session=live.id)
     sessions.connect(live, stream)
@@ -112,8 +111,8 @@ async def test_after_a_start_every_session_has_a_full_ttl_to_come_back():
     before = await table(bench)
     one, two = await opened(bench, before), await opened(bench, before)
     bench.now_s += 500
-    sessions, back = make(bench), []
-    sessions.on_all_back.append(lambda: back.append(bench.now_s))
+    back = []
+    sessions = make(bench, on_all_back=lambda: back.append(bench.now_s))
     sessions.load(reads.sessions(bench.store))
     bench.now_s += 59
     await sessions.sweep()
@@ -129,8 +128,8 @@ async def test_after_a_start_every_session_has_a_full_ttl_to_come_back():
 
 async def test_without_sessions_all_are_back_at_once():
     bench = Bench()
-    sessions, back = await table(bench), []
-    sessions.on_all_back.append(lambda: back.append(True))
+    back = []
+    sessions = await table(bench, on_all_back=lambda: back.append(True))
     sessions.load([])
     assert back == [True]
 

@@ -152,8 +152,8 @@ async def test_a_change_waits_for_the_longer_lease_of_a_silent_mount_in_a_crowd(
         making = asyncio.create_task(author.create(b"f"))
         await until(lambda: silent.notes, "the invalidation")
         clock.now_s += LEASE_MAX_S - 1
-        harness.server.leader_state.acknowledgements.look()
-        assert harness.server.leader_state.acknowledgements.unfinished
+        harness.server.leader_state.tables.acknowledgements.look()
+        assert harness.server.leader_state.tables.acknowledgements.unfinished
         clock.now_s += 1
         ino_of(await making)
 

@@ -131,7 +131,7 @@ async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None
         assert leader_state is not None
         await other.close()
         await until(lambda: len(leader_state.streams) == 1)  # only `peer` can add watches from now on
-        before, watches = state_of(harness, number), leader_state.interest.watches
+        before, watches = state_of(harness, number), leader_state.tables.interest.watches
         assert before
         for message in (FOREIGN | HARMLESS)[kind](there):
             request = pb.Request(**{kind: message})
@@ -141,9 +141,9 @@ async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None
             told = {field.name for field, _ in answer.ListFields()} - {"id", "errno", "detail", "lock"}
             assert not told, answer
         assert state_of(harness, number) == before
-        assert leader_state.interest.watches == watches
+        assert leader_state.tables.interest.watches == watches
         assert not any(
-            leader_state.open_files.is_open(peer.attached.session, ino) for ino in (there.root, there.file, there.link)
+            leader_state.tables.open_files.is_open(peer.attached.session, ino) for ino in (there.root, there.file, there.link)
         )
 
 
@@ -157,8 +157,8 @@ async def test_a_session_holds_open_only_inodes_of_its_volume(tmp_path: Path) ->
         assert back.attached.resumed
         leader_state = harness.server.leader_state
         assert leader_state is not None
-        assert leader_state.open_files.is_open(peer.attached.session, there.own_file)
-        assert leader_state.open_files.count_of_session(peer.attached.session) == 1
+        assert leader_state.tables.open_files.is_open(peer.attached.session, there.own_file)
+        assert leader_state.tables.open_files.count_of_session(peer.attached.session) == 1
         stranger = harness.stranger()
         await stranger.send(
             pb.ClientFrame(attach=pb.Attach(volume="vol", protocol=1, open_inodes=range(wire.OPEN_INODES_MAX + 1)))
@@ -211,5 +211,5 @@ async def test_a_session_that_opened_too_much_at_once_can_come_back(tmp_path: Pa
         peer = await harness.peer()
         creates = [pb.Request(seq=n, create=pb.Create(parent=peer.root, name=b"%d" % n, mode=0o644)) for n in range(1, 9)]
         assert not any(made.errno for made in await peer.ask(creates))
-        assert harness.server.leader_state.open_files.count_of_session(peer.attached.session) > 2
+        assert harness.server.leader_state.tables.open_files.count_of_session(peer.attached.session) > 2
         assert harness.server.config.in_flight_max <= wire.OPEN_INODES_MAX - HELD_MAX

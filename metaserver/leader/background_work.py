@@ -1,0 +1,120 @@
+"""Connects and starts the work that no client waits for (background/), and the deletion of unused objects."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from typing import Final
+
+from keelfs.core import machine, quarantine, reads, volumes
+from keelfs.core.entry import Reap
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.reads import Doomed
+from keelfs.metaserver.background import recharger
+from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.background.limit_survey import LimitSurvey
+from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.background.sweeper import Sweeper
+from keelfs.metaserver.data.deleter import Deleter
+from keelfs.metaserver.data.object_requests import ObjectRequests
+from keelfs.metaserver.data.store_watch import StoreWatch
+from keelfs.metaserver.leader.session_tables import SessionTables
+from keelfs.metaserver.leader.tasks import LeaderTasks
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.raft.errors import ReplicationError
+
+_DELETES_INTERVAL_S: Final = 2.0
+#: An idle cluster logs an entry this often. A restart loses the steady time since the last entry.
+_IDLE_ENTRY_S: Final = 600.0
+
+
+class BackgroundWork:
+    """`owns_data`: whether this cluster may delete objects."""
+
+    def __init__(
+        self,
+        resources: ServerResources,
+        tables: SessionTables,
+        writes: Writes,
+        stores: StoreWatch,
+        followed_by: Mirrors,
+        owns_data: Callable[[], bool],
+    ) -> None:
+        store = resources.store
+        self._resources = resources
+        self._sessions = tables.sessions
+        self._writes = writes
+        self._stores = stores
+        self._owns_data = owns_data
+        self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
+        self.sweeper: Final = Sweeper(store, writes, tables.open_files, room=resources.pressure.room_to_spare)
+        self.deletes: Final = Deletes(
+            self._to_delete,
+            resources.clock,
+            partial(machine.last_time, store),
+            delay_s=resources.config.delete_delay_s,
+            needed_ns=followed_by.needed_ns,
+        )
+        self.clones: Final = Clones(store, resources.view, writes, self.deletes, resources.on_fatal)
+        self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
+
+    def start(self, tasks: LeaderTasks) -> None:
+        """Start the tasks that only read the state."""
+        tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
+        tasks.start("limit survey", self.limit_survey.run)
+
+    def start_writers(self, tasks: LeaderTasks, leases: LeaseTable, objects: ObjectRequests) -> None:
+        """Start the tasks that change the state. A mirror leaves these to its source."""
+        store, writes = self._resources.store, self._writes
+        if (buckets := self._resources.config.buckets) is not None and self._owns_data():
+            tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
+        tasks.start("reaper", self.orphans.run)
+        tasks.start("sweeper", self.sweeper.run)
+        tasks.start("recharger", partial(recharger.run, store, writes, leases))
+        tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
+        tasks.start("steady time", self._log_time)
+        tasks.start("unfinished clones", self.clones.clear)
+
+    def end_grace(self) -> None:
+        """Allow removing inodes: all earlier sessions have reported their open files, or have ended."""
+        self.orphans.end_grace()
+        self.sweeper.allow()
+
+    def drop_session(self, session: LiveSession) -> None:
+        self.deletes.drop_session(session)
+        self.clones.drop_session(session)
+
+    async def _log_time(self) -> None:
+        while True:
+            index = self._resources.store.index_applied
+            await asyncio.sleep(_IDLE_ENTRY_S)
+            if self._resources.store.index_applied == index:
+                with contextlib.suppress(ReplicationError):
+                    await self._writes.call(Reap((), 1))  # it changes nothing but the time
+
+    def _orphan_of(self, ino: int) -> int:
+        """The volume of an orphaned inode. Returns 0 if the inode has a name, is gone, or cannot be reaped before a repair;
+        another leadership begins after the repair."""
+        store = self._resources.store
+        try:
+            inode = reads.getattr(store, ino)
+        except (FsError, CorruptState):
+            return volumes.CLUSTER
+        return volumes.CLUSTER if inode.nlink or quarantine.find(store, inode.volume) is not None else inode.volume
+
+    def _to_delete(self, after: int) -> Iterator[Doomed]:
+        """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
+        store was taken over. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source."""
+        if not self._owns_data():
+            return iter(())
+        store = self._resources.store
+        held = {volume for volume, _ in quarantine.all_quarantines(store)}
+        is_barred = cache(self._stores.why_barred)
+        return (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))
