@@ -298,11 +298,11 @@ class AdminClient:
         return self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(), reads=True)  # type: ignore[no-any-return]
 
     def promote_mirror(self, *, force: bool) -> changelog_pb2.PromoteReply:
-        """The cluster takes over from its source."""
+        """The cluster replaces its source."""
         return self._call("Mirror.Promote", changelog_pb2.PromoteRequest(force=force), timeout_s=_LONG_S)  # type: ignore[no-any-return]
 
     def turn_mirror(self, source: str) -> int:
-        """Make a mirror follow the cluster that has taken over from its source; returns the index from which it follows."""
+        """Make a mirror follow the cluster that has replaced its source; returns the index from which it follows."""
         return int(self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_S).index)
 
     def mirrors(self) -> list[changelog_pb2.KnownMirror]:

@@ -112,7 +112,7 @@ class Records(_message.Message):
 Global___Records: _TypeAlias = Records  # noqa: Y015
 
 @_typing.final
-class Former(_message.Message):
+class HistoryFact(_message.Message):
     """Kept beside the records in the files of a node, never sent: what was true until the entry `index` and cannot be found in the
     state any more. Either a directory's place, or who a session was.
     """
@@ -153,27 +153,27 @@ class Former(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Former: _TypeAlias = Former  # noqa: Y015
+Global___HistoryFact: _TypeAlias = HistoryFact  # noqa: Y015
 
 @_typing.final
-class Formers(_message.Message):
+class History(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    FORMERS_FIELD_NUMBER: _builtins.int
+    FACTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def formers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Former]: ...
+    def facts(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryFact]: ...
     def __init__(
         self,
         *,
-        formers: _abc.Iterable[Global___Former] | None = ...,
+        facts: _abc.Iterable[Global___HistoryFact] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["formers", b"formers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Formers: _TypeAlias = Formers  # noqa: Y015
+Global___History: _TypeAlias = History  # noqa: Y015
 
 @_typing.final
 class FollowRequest(_message.Message):
@@ -560,7 +560,7 @@ class MirrorStatusReply(_message.Message):
     replaced_at: _builtins.int
     """the last index of this cluster that the new owner has"""
     replaces: _builtins.str
-    """admin addresses of the cluster that this one took over from; empty = from none"""
+    """admin addresses of the cluster that this one has replaced; empty = none"""
     fenced: _builtins.bool
     """that one has been told, and takes no writes"""
     lapsed: _builtins.bool
@@ -668,7 +668,7 @@ class FollowOwnerRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     source: _builtins.str
-    """admin addresses of the cluster that has taken over from the source, with commas"""
+    """admin addresses of the cluster that has replaced the source, with commas"""
     cluster: _builtins.str
     """its id, if it is the one that asks"""
     def __init__(

@@ -477,7 +477,7 @@ class MirrorRecord(NamedTuple):
 
 @_value
 class EndMirror:
-    """Stop mirroring: the cluster takes over from its source. `cluster` is its own id, `source` the addresses of the source's
+    """Stop mirroring: the cluster replaces its source. `cluster` is its own id, `source` the addresses of the source's
     nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
     `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
     there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum."""
@@ -504,8 +504,8 @@ class MirrorStore:
 
 @_value
 class TurnMirror:
-    """Follow another cluster, which has taken over from the source. `entry` and `digest` are those of its record of the
-    takeover; `payload` is the encoded entry."""
+    """Follow another cluster, which has replaced the source. `entry` and `digest` are those of its record of the
+    promotion; `payload` is the encoded entry."""
 
     cluster: str
     source: str
@@ -532,7 +532,7 @@ class ForgetMirror:
 
 @_value
 class Fence:
-    """Another cluster has taken over with this epoch. It has the records up to `index`; 0 = all before this entry."""
+    """Another cluster has replaced this one in `epoch`. It has the records up to `index`; 0 = all before this entry."""
 
     epoch: int
     cluster: str

@@ -98,7 +98,7 @@ TABLE: Final = (
         META,
         "about the state itself",
         "name",
-        "the format of the state; the time of the last entry, ns; of a mirror, whose and how far; who took over from whom",
+        "the format of the state; the time of the last entry, ns; of a mirror, whose and how far; who replaced whom",
     ),
     Kind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
     Kind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
@@ -134,8 +134,8 @@ FIRST_NUMBER: Final = {NEXT_INO: 2, NEXT_SLICE: 1, NEXT_SESSION: 1, NEXT_VOLUME:
 FORMAT: Final = b"Mformat"
 TIME: Final = b"Mtime"  # the steady time of the last entry, ns
 MIRROR: Final = b"Mmirror"  # the source of this mirror, and its progress (mirror.py)
-EPOCH: Final = b"Mepoch"  # the cluster from which this one has taken over (succession.py)
-FENCE: Final = b"Mfence"  # the cluster that has taken over from this one
+EPOCH: Final = b"Mepoch"  # the cluster that this one has replaced (succession.py)
+FENCE: Final = b"Mfence"  # the cluster that has replaced this one
 
 #: The type of account in the key of an OWNER.
 USER: Final = b"u"

@@ -8,8 +8,8 @@ Rules
    fences off expired clients.
  - An item with `at_ns` comes from a mount's journal. Later items build on it, and name it in `after`. If it has not taken
    effect, they are refused with ECANCELED, and the mount decides which of them to send again.
- - Once another cluster has taken over, operations that would change a file are refused with EROFS (succession.py). They leave
-   nothing either.
+ - Once another cluster has replaced this one, operations that would change a file are refused with EROFS (succession.py). They
+   leave nothing either.
  - An FsError becomes a Result. Any other exception is a bug or damage and leaves the entry half applied: the caller must roll
    back its writes before anything else happens. If the exception is one of DETERMINISTIC, `contain` then applies the entry
    again, refuses the items that fail, and puts their volume into quarantine (quarantine.py). Any other exception stops the
@@ -84,7 +84,7 @@ class Operation(NamedTuple):
     needs_space: bool = False  # refused while the disk is nearly full
     opens: bool = False  # its session holds the resulting file open
     in_quarantine: bool = False  # allowed on a damaged volume (quarantine.py)
-    when_replaced: bool = False  # allowed after another cluster has taken over (succession.py)
+    when_replaced: bool = False  # allowed after another cluster has replaced this one (succession.py)
     since: int = 0  # the format of the state from which it may enter the log (cluster/formats.py)
     #: Applied instead when the operation fails on damage: for operations that must not fail.
     fallback: Callable[[WriteTxn, Context, Any], Result] | None = None
@@ -175,8 +175,8 @@ def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Resul
 
 
 def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None) -> list[Result]:
-    """Like `apply`, for callers that already know whether another cluster has taken over. `apply_one` applies an ordinary
-    entry, or each record of a mirror's entry; None means without containment."""
+    """Like `apply`, for callers that already know whether another cluster has replaced this one. `apply_one` applies an
+    ordinary entry, or each record of a mirror's entry; None means without containment."""
     return list(_steps(txn, entry, fence, apply_one))
 
 

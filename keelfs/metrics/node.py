@@ -61,7 +61,7 @@ NODE: Final[Group[Server, Server]] = Group(
         Metric(
             "keelfs_node_read_only",
             "gauge",
-            "1 if this node leads and is short of space or has lost a store, or another cluster has taken over.",
+            "1 if this node leads and is short of space or has lost a store, or another cluster has replaced this one.",
             _is_read_only,
         ),
         Metric("keelfs_raft_term", "gauge", "Grows with each election.", lambda it: it.resources.replicator.status().term),

@@ -172,7 +172,7 @@ def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
         try:
             ino = reads.lookup(guard.txn, ino, name).ino
         except FsError:
-            return  # the name may be in a holder's journal; the guard is asked again after the recall
+            return  # the name may be in a leaseholder's journal; the guard is asked again after the recall
 
 
 def _readdir(guard: Guard, m: pb.ReadDir) -> None:
@@ -311,7 +311,7 @@ def _rewrite(guard: Guard, ino: int) -> None:
         raise FsError(errno.EPERM, f"only its owner may compact inode {ino}")
 
 
-class Rule(NamedTuple):
+class RequestRule(NamedTuple):
     """What a request needs. `inodes`: the fields that name inodes, each with the permissions of which one is needed; with none,
     the inode only has to be inside. `more` raises FsError, or alters the message."""
 
@@ -323,37 +323,37 @@ class Rule(NamedTuple):
 _R, _A, _W = Mode.READ_ONLY, Mode.APPEND_ONLY, Mode.READ_WRITE
 _PARENT: Final = (EXEC,)
 
-RULES: Final[dict[str, Rule]] = {
-    **dict.fromkeys(("lock_wait", "cancel_lock", "return_room", "confirm", "await_heard", "clone_progress"), Rule(_R)),
-    **dict.fromkeys(("getattr", "readlink", "listxattr", "statfs", "access", "acquire_lease"), Rule(_R, {"ino": ()})),
-    "lookup": Rule(_R, {"parent": _PARENT}, _lookup),
-    "resolve": Rule(_R, {"from": ()}, _resolve),
-    "readdir": Rule(_R, {"ino": (READ,)}, _readdir),
-    "open": Rule(_R, more=_open),
-    **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), Rule(_R, {"ino": _CONTENTS})),
-    "list_removed": Rule(_R, more=_list_removed),
-    "join_group": Rule(_R),
-    "probe_store": Rule(_R, more=_probe_store),
-    "getxattr": Rule(_R, {"ino": ()}, _getxattr),
-    "get_lock": Rule(_R, {"ino": (READ, WRITE)}),
-    "set_lock": Rule(_R, more=_set_lock),
-    **dict.fromkeys(("create", "mkdir", "mknod", "symlink", "tmpfile"), Rule(_A, {"parent": _PARENT})),
-    "link": Rule(_A, {"parent": _PARENT}, _link),
-    "clone": Rule(_A, {"ino": (), "parent": _PARENT}),
-    "setattr": Rule(_A, {"ino": ()}, _setattr),
-    "commit_slices": Rule(_A, {"ino": (WRITE,)}, _commit_slices),
-    "reserve_room": Rule(_A, {"ino": (WRITE,)}),
-    "fallocate": Rule(_A, {"ino": (WRITE,)}, _only_read_write),
-    "copy_range": Rule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _copy_range),
-    "check_copy": Rule(_A, {"ino": (WRITE,)}),
-    "compact_chunk": Rule(_A, more=_compact_chunk),
-    "lease_ids": Rule(_A),
-    "report_owner": Rule(_A),
-    "slice_urls": Rule(_A),
-    "note_reads": Rule(_A, more=_note_reads),
-    **dict.fromkeys(("unlink", "rmdir"), Rule(_W, {"parent": _PARENT})),
-    "rename": Rule(_W, {"parent2": _PARENT}, _rename),
-    **dict.fromkeys(("setxattr", "removexattr", "set_flags"), Rule(_W, {"ino": ()})),
-    "repack": Rule(_W, more=_repack),
-    **dict.fromkeys(("claim_deletes", "finish_deletes"), Rule(_W)),
+RULES: Final[dict[str, RequestRule]] = {
+    **dict.fromkeys(("lock_wait", "cancel_lock", "return_room", "confirm", "await_heard", "clone_progress"), RequestRule(_R)),
+    **dict.fromkeys(("getattr", "readlink", "listxattr", "statfs", "access", "acquire_lease"), RequestRule(_R, {"ino": ()})),
+    "lookup": RequestRule(_R, {"parent": _PARENT}, _lookup),
+    "resolve": RequestRule(_R, {"from": ()}, _resolve),
+    "readdir": RequestRule(_R, {"ino": (READ,)}, _readdir),
+    "open": RequestRule(_R, more=_open),
+    **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), RequestRule(_R, {"ino": _CONTENTS})),
+    "list_removed": RequestRule(_R, more=_list_removed),
+    "join_group": RequestRule(_R),
+    "probe_store": RequestRule(_R, more=_probe_store),
+    "getxattr": RequestRule(_R, {"ino": ()}, _getxattr),
+    "get_lock": RequestRule(_R, {"ino": (READ, WRITE)}),
+    "set_lock": RequestRule(_R, more=_set_lock),
+    **dict.fromkeys(("create", "mkdir", "mknod", "symlink", "tmpfile"), RequestRule(_A, {"parent": _PARENT})),
+    "link": RequestRule(_A, {"parent": _PARENT}, _link),
+    "clone": RequestRule(_A, {"ino": (), "parent": _PARENT}),
+    "setattr": RequestRule(_A, {"ino": ()}, _setattr),
+    "commit_slices": RequestRule(_A, {"ino": (WRITE,)}, _commit_slices),
+    "reserve_room": RequestRule(_A, {"ino": (WRITE,)}),
+    "fallocate": RequestRule(_A, {"ino": (WRITE,)}, _only_read_write),
+    "copy_range": RequestRule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _copy_range),
+    "check_copy": RequestRule(_A, {"ino": (WRITE,)}),
+    "compact_chunk": RequestRule(_A, more=_compact_chunk),
+    "lease_ids": RequestRule(_A),
+    "report_owner": RequestRule(_A),
+    "slice_urls": RequestRule(_A),
+    "note_reads": RequestRule(_A, more=_note_reads),
+    **dict.fromkeys(("unlink", "rmdir"), RequestRule(_W, {"parent": _PARENT})),
+    "rename": RequestRule(_W, {"parent2": _PARENT}, _rename),
+    **dict.fromkeys(("setxattr", "removexattr", "set_flags"), RequestRule(_W, {"ino": ()})),
+    "repack": RequestRule(_W, more=_repack),
+    **dict.fromkeys(("claim_deletes", "finish_deletes"), RequestRule(_W)),
 }

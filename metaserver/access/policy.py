@@ -40,11 +40,11 @@ class Denied(MetaserverError):
 
 
 class DeniedToken(Denied):
-    """A trusted client has signed the token, but it is not valid now. `holder` is only for the audit."""
+    """A trusted client has signed the token, but it is not valid now. `bearer` is only for the audit."""
 
-    def __init__(self, why: str, holder: Caller) -> None:
+    def __init__(self, why: str, bearer: Caller) -> None:
         super().__init__(why)
-        self.holder = holder
+        self.bearer = bearer
 
 
 class Policy:

@@ -120,15 +120,15 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float)
     """The caller that shows this token from `address`. `authorities`: the trusted CAs, as DER. Raises Denied."""
     token = parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    holder = Caller(token.identity, address, token.expires_s, token.limit, issuer=issuer)
-    return _verified(_MOUNT, holder, token.starts_s, token.chain, authorities, now_s)
+    bearer = Caller(token.identity, address, token.expires_s, token.limit, issuer=issuer)
+    return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
 
 
 def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> Caller:
     """The same for a login."""
     issuer, claims, expires_s, chain = _open(_LOGIN, text)
-    holder = Caller(f"{issuer}/{_LOGIN_LABEL}", address, expires_s, looks_only=not claims["actions"])
-    return _verified(_LOGIN, holder, claims["nbf"], chain, authorities, now_s)
+    bearer = Caller(f"{issuer}/{_LOGIN_LABEL}", address, expires_s, looks_only=not claims["actions"])
+    return _verified(_LOGIN, bearer, claims["nbf"], chain, authorities, now_s)
 
 
 def _sign(kind: _Kind, own: dict[str, Any], now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes) -> str:
@@ -156,17 +156,17 @@ def _open(kind: _Kind, text: str) -> _Opened:
     return _Opened(issuers[0].name, claims, min(claims["exp"], certified_s), chain)
 
 
-def _verified(kind: _Kind, holder: Caller, starts_s: int, chain: _Chain, authorities: frozenset[bytes], now_s: float) -> Caller:
-    """Check the CA and the time, and return the holder with its certificate."""
-    untimely = _untimely(kind, starts_s, holder.expires_s, now_s)
+def _verified(kind: _Kind, bearer: Caller, starts_s: int, chain: _Chain, authorities: frozenset[bytes], now_s: float) -> Caller:
+    """Check the CA and the time, and return the bearer with its certificate."""
+    untimely = _untimely(kind, starts_s, bearer.expires_s, now_s)
     try:
         certificate = _trusted(chain, authorities, int(now_s))
     except Exception as error:  # as in `_open`: the library decodes some fields only now
         untrusted = kind.invalid("this cluster does not trust the certificate of its issuer")
         raise Denied(untimely) if untimely else untrusted from error
     if untimely:
-        raise DeniedToken(untimely, Caller(holder.identity, holder.address))
-    return replace(holder, certificate=certificate)
+        raise DeniedToken(untimely, Caller(bearer.identity, bearer.address))
+    return replace(bearer, certificate=certificate)
 
 
 @functools.lru_cache(maxsize=_ISSUERS_KEPT)

@@ -95,7 +95,7 @@ _AT: Final = {name: at for at, name in enumerate(Sums._fields)}
 _read_moment: Final = operator.attrgetter(*Moment._fields)
 
 
-class _Mark(NamedTuple):
+class _KeptReport(NamedTuple):
     """A report, still encoded because that takes least memory, and the sums of all differences up to it."""
 
     at_s: float
@@ -120,10 +120,10 @@ class MountReports:
     def __init__(self, now_s: float) -> None:
         self._began_s = now_s
         self.is_new = False  # the session was opened at this leader, and not only resumed
-        self._newest: _Mark | None = None
-        self._marks: list[_Mark] = []  # about SLOT_S apart; the window begins at the first
+        self._newest: _KeptReport | None = None
+        self._marks: list[_KeptReport] = []  # about SLOT_S apart; the window begins at the first
         self._recent = _NO_SUMS
-        self._skipped: _Mark | None = None  # the first report, if it was not read
+        self._skipped: _KeptReport | None = None  # the first report, if it was not read
         self.moment = Moment()
         self.set_aside: tuple[tuple[str, str], ...] = ()  # paths and places, from the newest report
 
@@ -137,7 +137,7 @@ class MountReports:
     def skip(self, raw: bytes, now_s: float) -> None:
         """Leave a report unread. The next one that is taken has its counts too."""
         if self._newest is None and self._skipped is None and len(raw) <= REPORT_BYTES_MAX:
-            self._skipped = _Mark(now_s, raw, _NO_SUMS)
+            self._skipped = _KeptReport(now_s, raw, _NO_SUMS)
 
     def take(self, raw: bytes, now_s: float) -> Tally | None:
         """Returns what has happened since the last report, or None if this is not a valid report."""
@@ -150,7 +150,7 @@ class MountReports:
         before = self._newest or self._first_mark(report, raw, now_s)
         span_s = now_s - before.at_s
         grown = difference(report, MountReport.FromString(before.raw), span_s)
-        newest = self._newest = _Mark(now_s, raw, _plus(before.sums, grown, span_s))
+        newest = self._newest = _KeptReport(now_s, raw, _plus(before.sums, grown, span_s))
         marks = self._marks = self._marks or [before]
         while len(marks) > 1 and marks[1].at_s <= now_s - WINDOW_S:
             del marks[0]
@@ -165,16 +165,16 @@ class MountReports:
         )
         return grown
 
-    def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _Mark:
+    def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _KeptReport:
         """A new mount counts from zero, but without the CPU time of its start. An older one may have been counted elsewhere."""
         skipped, self._skipped = self._skipped, None
         if self.is_new and report.uptime_ms / 1000 <= now_s - self._began_s + START_S:
-            return _Mark(self._began_s, MountReport(cpu_s=report.cpu_s).SerializeToString(), _NO_SUMS)
+            return _KeptReport(self._began_s, MountReport(cpu_s=report.cpu_s).SerializeToString(), _NO_SUMS)
         if skipped is not None:
             with contextlib.suppress(DecodeError):
                 MountReport.FromString(skipped.raw)
                 return skipped
-        return _Mark(now_s, raw, _NO_SUMS)
+        return _KeptReport(now_s, raw, _NO_SUMS)
 
     def recent(self, now_s: float) -> Sums:
         """Of the window that ends with the newest report. Nothing if that is old."""

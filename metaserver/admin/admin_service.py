@@ -86,7 +86,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @answering
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
         await self._reported(call=call)
-        doomed = {} if call.glances else await status.doomed_counts(self._txn)
+        doomed = {} if call.is_polling else await status.doomed_counts(self._txn)
         volumes = list(reads.volumes(self._txn))
         return admin_pb2.ListVolumesReply(volumes=[self._volume(volume, doomed.get(volume.id, 0)) for volume in volumes])
 
@@ -323,7 +323,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def Status(self, request: admin_pb2.StatusRequest, call: Call) -> admin_pb2.StatusReply:
-        return await status.reply(self._resources, self._leadership, brief=request.brief or call.glances)
+        return await status.reply(self._resources, self._leadership, brief=request.brief or call.is_polling)
 
     @answering
     async def Checkpoint(self, request: admin_pb2.CheckpointRequest, context: object) -> admin_pb2.CheckpointReply:

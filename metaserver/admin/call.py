@@ -14,7 +14,7 @@ from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 
 #: Directory entries that a call for a dashboard's page may read to find names or sizes.
-GLANCE_ENTRIES: Final = 20_000
+POLLING_ENTRIES: Final = 20_000
 
 
 @dataclass(slots=True)
@@ -27,7 +27,7 @@ class Call:
     abort: Callable[..., Awaitable[Any]]
     write: Callable[[Any], Awaitable[None]]
     ended: Denied | AdminError | None = None  # why a stream must end
-    glances: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no holder of a lease
+    is_polling: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no leaseholder
 
     @property
     def identity(self) -> str:
@@ -36,7 +36,7 @@ class Call:
     @property
     def entries_max(self) -> int:
         """How many directory entries the call may read."""
-        return GLANCE_ENTRIES if self.glances else sys.maxsize
+        return POLLING_ENTRIES if self.is_polling else sys.maxsize
 
     @property
     def role(self) -> Role | None:

@@ -65,7 +65,7 @@ def _only_schedule(_: Grant, request: admin_pb2.SetVolumeRequest) -> None:
         raise Denied("an operator may change only --backup-interval and --backups; ask an administrator")
 
 
-def _may_take_over(grant: Grant, _: object) -> None:
+def _may_be_promoted(grant: Grant, _: object) -> None:
     if grant.mode is not Mode.READ_WRITE:
         raise Denied(f"the mirror grant of {grant.name} is {grant.mode}, and this needs a read-write one")
 
@@ -123,7 +123,7 @@ RULES: Final[dict[str, Rule]] = {
     "Mirror.Status": Rule(_MIRROR + _OPERATOR, hide=_hide_in_mirror),
     "Mirror.List": Rule(_OPERATOR),
     "Mirror.Report": Rule(_MIRROR),
-    **_rows("Mirror", "Replace Follow Forget", Rule(_MIRROR, _may_take_over, logged=True)),
+    **_rows("Mirror", "Replace Follow Forget", Rule(_MIRROR, _may_be_promoted, logged=True)),
     # A replaced source must learn of its successor even if its grants were revoked. Otherwise both would accept writes.
     "Mirror.Standing": Rule(_MIRROR, exempt=lambda name, _: name.startswith(NODE)),
     **_rows("Health", "Check Watch", Rule(_MIRROR + _OPERATOR + _MOUNT)),

@@ -19,7 +19,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.changelog.block import Damaged
-from keelfs.metaserver.changelog.path_history import Formers
+from keelfs.metaserver.changelog.path_history import PathHistory
 from keelfs.metaserver.changelog.paths import NOWHERE, Paths, Trail
 from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 
@@ -56,9 +56,9 @@ class Wanted(NamedTuple):
 class Describer:
     """Describes records for one reader."""
 
-    def __init__(self, txn: ReadTxn, formers: Formers, paths: Paths, wanted: Wanted) -> None:
+    def __init__(self, txn: ReadTxn, history: PathHistory, paths: Paths, wanted: Wanted) -> None:
         self._txn = txn
-        self._formers = formers
+        self._history = history
         self._paths = paths
         self._wanted = wanted
         self._volumes: dict[int, str] = {}
@@ -87,7 +87,7 @@ class Describer:
         number = record.numbers[at] if at < len(record.numbers) else 0
         item = entry.items[at]
         session = item.session or getattr(op, "session", 0)
-        who = self._formers.who(session)
+        who = self._history.who(session)
         volume = who.volume if who is not None else getattr(op, "volume_id", entry.volume if _is_about_inode(op) else 0)
         wanted = self._wanted
         if wanted.volume and volume != wanted.volume:

@@ -105,7 +105,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if request.once or request.now or request.path:
             await self._reported(request.volume, call)
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
-        describer = Describer(self._txn, log.formers, Paths(self._txn, log.formers, call.entries_max), wanted)
+        describer = Describer(self._txn, log.history, Paths(self._txn, log.history, call.entries_max), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
         until = min(request.until or log.last.index, log.last.index) if request.once else None

@@ -94,7 +94,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 self._count(caller, ending)
                 grants = await self._authorize(method, caller, request)
                 call = Call(caller, grants, None, context.abort, context.write)
-                call.glances = caller.dashboard is not None and method in VISITS
+                call.is_polling = caller.dashboard is not None and method in VISITS
                 if call.role is Role.MOUNT:
                     call.tenant = Tenant(self._txn, caller.name, grants)
                 if streams and not caller.insecure:
@@ -103,7 +103,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
                 yield call
         except Denied as refusal:
-            self._policy.note_refusal(refusal.holder if isinstance(refusal, DeniedToken) else caller, method, str(refusal))
+            self._policy.note_refusal(refusal.bearer if isinstance(refusal, DeniedToken) else caller, method, str(refusal))
             await abort(AdminError(errno.EACCES, "denied", str(refusal)), self, context)
         except AdminError as error:
             await abort(error, self, context)

@@ -54,7 +54,7 @@ class Leader(NamedTuple):
     statistics: bool
 
 
-class Rule(NamedTuple, Generic[_T]):
+class HintRule(NamedTuple, Generic[_T]):
     """It applies if `measure` is at least `limit`. `text` is formatted with that `value` and the subject, `it`."""
 
     cause: str
@@ -86,64 +86,64 @@ def _recall_s(it: Seen) -> float:
 
 
 #: The texts follow the mount's name.
-MOUNT_RULES: Final[tuple[Rule[Seen], ...]] = (
-    Rule(
+MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
+    HintRule(
         "store-errors",
         lambda it: it.recent.store_errors,
         1,
         "gets errors from its object store ({value:.0f} in the last {it.recent.span_s:.0f} s)",
         "Read the error in the mount's log, and check the store, its free space and the mount's credentials.",
     ),
-    Rule(
+    HintRule(
         "io-errors",
         lambda it: it.recent.errors,
         1,
         "returns I/O errors to programs ({value:.0f} in the last {it.recent.span_s:.0f} s)",
         "Read the reason in the mount's log; `keelfs fsck` finds missing or damaged data.",
     ),
-    Rule(
+    HintRule(
         "store-slow",
         _store_wait_s,
         0.2,
         "waits for its object store: requests take {value:.1f} s",
         "Check the store and the network to it: run `keelfs doctor` on the mount's machine.",
     ),
-    Rule(
+    HintRule(
         "metadata-slow",
         _meta_wait_ms,
         50,
         "waits for the metadata service: requests take {value:.0f} ms",
         "Compare with the latencies at the leader; if those are low, check the network between the two.",
     ),
-    Rule(
+    HintRule(
         "mount-silent",
         _silence_s,
         5,
         "has been silent for {value:.0f} s",
         "Check its machine, its process and the network; its locks are freed when its session expires.",
     ),
-    Rule(
+    HintRule(
         "request-stuck",
         lambda it: it.moment.longest_wait_ms / 1000,
         10,
         "has left a program waiting for {value:.0f} s",
         "Run `keelfs client profile` on its machine, and read the mount's log.",
     ),
-    Rule(
+    HintRule(
         "recall-slow",
         _recall_s,
         SLOW_RECALL_S,
         "took {value:.1f} s to return a directory that another mount needed",
         "Check its load and its object store, because it stores its changes before it returns a directory.",
     ),
-    Rule(
+    HintRule(
         "mount-cpu-bound",
         lambda it: it.recent.per_s(it.recent.cpu_s),
         _BUSY,
         "is limited by its CPU: it uses {value:.0%} of a core",
         "Find the busy program with `keelfs client profile`, or spread the work over several mounts.",
     ),
-    Rule(
+    HintRule(
         "other-version",
         lambda it: it.moment.version not in ("", it.version),
         1,
@@ -152,29 +152,29 @@ MOUNT_RULES: Final[tuple[Rule[Seen], ...]] = (
     ),
 )
 
-LEADER_RULES: Final[tuple[Rule[Leader], ...]] = (
-    Rule(
+LEADER_RULES: Final[tuple[HintRule[Leader], ...]] = (
+    HintRule(
         "log-disk-slow",
         lambda it: 1000 * mean_s(it.load.syncs, it.load.syncs_s) if it.load.syncs_s >= _WAITING * it.load.span_s else 0.0,
         20,
         "The leader's disk is slow: a write to the log takes {value:.0f} ms.",
         "Put the data directory on a local SSD that no other program keeps busy.",
     ),
-    Rule(
+    HintRule(
         "leader-cpu-bound",
         lambda it: it.load.cpu_s / max(it.load.span_s, WINDOW_S),
         _BUSY,
         "The leader is limited by its CPU: it uses {value:.0%} of a core.",
         "Find the busiest mounts with `keelfs top --sort operations`, or move volumes to another cluster.",
     ),
-    Rule(
+    HintRule(
         "sessions-nearly-full",
         lambda it: it.sessions / it.sessions_max,
         NEARLY_FULL,
         "The leader has {it.sessions} sessions, and accepts {it.sessions_max}.",
         "Restart the servers one by one with a higher --max-sessions.",
     ),
-    Rule(
+    HintRule(
         "statistics-off",
         lambda it: not it.statistics,
         1,
@@ -195,7 +195,7 @@ CAUSES: Final = (
 class Finding(NamedTuple):
     """A rule that applies to a mount."""
 
-    rule: Rule[Seen]
+    rule: HintRule[Seen]
     value: float
     seen: Seen
 

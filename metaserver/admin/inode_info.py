@@ -41,11 +41,11 @@ async def described(
     if leader_state is None:
         return reply
     reply.open_by = leader_state.tables.open_files.count_of_inode(inode.ino)
-    if (held := leader_state.leases.holder(inode)) is not None:
+    if (held := leader_state.leases.leaseholder(inode)) is not None:
         reply.leased_to = held.client if scope is None else "a mount"
         reply.leased_directory = next(iter(await _paths(txn, held.directory, scope)), b"")
     else:
-        sessions = list(filter(None, map(leader_state.sessions.get, leader_state.tables.interest.holders(inode))))
+        sessions = list(filter(None, map(leader_state.sessions.get, leader_state.tables.interest.watchers(inode))))
         reply.shared_by = len(sessions)
         clients = sorted(one.client for one in sessions if scope is None or scope.is_own(one.identity))
         reply.shared_with.extend(clients[:MOUNTS_SHOWN_MAX])

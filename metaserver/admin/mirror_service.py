@@ -19,7 +19,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.mirror import new_source, node_grants, promotion
 from keelfs.metaserver.mirror.follower import Follower
-from keelfs.metaserver.mirror.known_mirrors import Known
+from keelfs.metaserver.mirror.known_mirrors import MirrorProgress
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import distances
@@ -36,7 +36,7 @@ _log = get_logger(__name__)
 CATCH_UP_S: Final = 20.0
 #: A mirror further behind than this does not start a planned promotion.
 LATE_MAX_S: Final = 10
-_FENCE_S: Final = 5.0  # beyond the lease period, for which the source may wait for a dead holder
+_FENCE_S: Final = 5.0  # beyond the lease period, for which the source may wait for a dead leaseholder
 _LOOK_S: Final = 0.05
 _NEWS_S: Final = 3.0
 #: Mounts learn the location of the data when they attach.
@@ -81,7 +81,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     def _status_of_owner(self, leader_state: LeaderState) -> changelog_pb2.MirrorStatusReply:
         """The status of a cluster that is no mirror: which cluster it has replaced, and which one has replaced it."""
         reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn))
-        before, after = succession.taken_over(self._txn), succession.fence(self._txn)
+        before, after = succession.predecessor(self._txn), succession.fence(self._txn)
         if before is not None and leader_state.mirroring.predecessor is not None:
             reply.replaces, reply.fenced = before.source, leader_state.mirroring.predecessor.fenced
             reply.trouble = leader_state.mirroring.predecessor.trouble
@@ -100,7 +100,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             return await self._take_back(leader_state, force=request.force)
         if at.volumes:
             names = ", ".join(self._names(at)) or "volumes that are gone"
-            text = f"this mirror has only {names}, and cannot take over; promote a mirror of all volumes"
+            text = f"this mirror has only {names}, and cannot be promoted; promote a mirror of all volumes"
             raise AdminError(errno.EINVAL, "in-part", text)
         if at.halted and not request.force:
             raise AdminError(errno.EIO, "halted", f"{at.halted}; use --force to promote with the data that is here")
@@ -122,13 +122,13 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             result = await leader_state.writes.call(mirror.moving_in(at, end), by=call.identity)
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
-        _log.warning("this cluster has taken over from its source", source=at.source, index=at.index, complete=complete)
+        _log.warning("this cluster has replaced its source", source=at.source, index=at.index, complete=complete)
         if self._leadership.leader_state is leader_state:  # it refuses every change, and the caller claims the objects next
             self._leadership.renew()
         return changelog_pb2.PromoteReply(index=at.index, epoch=result.first, complete=complete)
 
     async def _take_back(self, leader_state: LeaderState, *, force: bool) -> changelog_pb2.PromoteReply:
-        """Let a fenced source own its data again, because its successor never took over or is gone. Raises AdminError."""
+        """Let a fenced source own its data again, because its successor was never promoted or is gone. Raises AdminError."""
         fence = succession.fence(self._txn)
         if fence is None:
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror, and accepts writes already")
@@ -137,7 +137,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             text = f"cluster {owner.cluster} at {owner.source} is running and owns the data; promote its mirror"
             raise AdminError(errno.EEXIST, "replaced", text)
         if not force:
-            text = f"{succession.text(fence)}. If that cluster never took over, or no longer exists, use --force"
+            text = f"{succession.text(fence)}. If that cluster was never promoted, or no longer exists, use --force"
             raise AdminError(errno.EBUSY, "replaced", text)
         result = await leader_state.writes.call(ops.EndMirror(self._resources.cluster_id(), spread=distances.spread()))
         if result.errno:
@@ -185,7 +185,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         another cluster."""
         fence = follower.replaced
         if fence is not None and fence.cluster != self._resources.cluster_id():
-            text = f"cluster {fence.cluster} at {fence.source} has taken over from the source already"
+            text = f"cluster {fence.cluster} at {fence.source} has replaced the source already"
             raise AdminError(errno.EEXIST, "replaced", text)
         return fence is not None
 
@@ -263,13 +263,13 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def List(self, request: changelog_pb2.ListMirrorsRequest, context: object) -> changelog_pb2.ListMirrorsReply:
         newest, newest_ns = self._resources.last_record(), machine.last_time(self._txn)
-        known = [] if mirror.find(self._txn) is not None else self._leader_state().mirroring.followed_by.known()
+        known = [] if mirror.find(self._txn) is not None else self._leader_state().mirroring.followed_by.progress()
         return changelog_pb2.ListMirrorsReply(mirrors=[_described(one, newest, newest_ns) for one in known])
 
     @answering
     async def Forget(self, request: changelog_pb2.ForgetMirrorRequest, context: object) -> changelog_pb2.ForgetMirrorReply:
         mirrors = self._leader_state().mirroring.followed_by
-        found = [one.cluster for one in mirrors.known() if request.cluster and one.cluster.startswith(request.cluster)]
+        found = [one.cluster for one in mirrors.progress() if request.cluster and one.cluster.startswith(request.cluster)]
         if len(found) != 1:
             text = f"{len(found) or 'no'} known mirrors have an id that begins with {request.cluster[:64]!r}"
             raise AdminError(errno.ENOENT, "no-mirror", text)
@@ -296,11 +296,11 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Standing(self, request: changelog_pb2.StandingRequest, context: object) -> changelog_pb2.StandingReply:
-        turn, at = succession.taken_over(self._txn), mirror.find(self._txn)
+        turn, at = succession.predecessor(self._txn), mirror.find(self._txn)
         if turn is None or turn.cluster != request.cluster:
             return changelog_pb2.StandingReply()
         reply = promotion.standing(self._resources, turn)
-        if at is not None:  # this one follows the cluster that has taken over
+        if at is not None:  # this one follows the cluster that has been promoted
             reply.cluster, reply.source = at.cluster, at.source
         return reply
 
@@ -314,12 +314,12 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror, and owns no data")
         if request.owner.cluster == request.cluster:
             raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")
-        # Afterwards this cluster would refuse the changes that holders have not sent yet.
+        # Afterwards this cluster would refuse the changes that leaseholders have not sent yet.
         async with leader_state.leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
             return changelog_pb2.ReplaceReply(index=(await promotion.fence(self._resources, request.owner)).first)
 
 
-def _described(known: Known, newest: int, newest_ns: int) -> changelog_pb2.KnownMirror:
+def _described(known: MirrorProgress, newest: int, newest_ns: int) -> changelog_pb2.KnownMirror:
     behind = max(newest - known.index, 0)
     return changelog_pb2.KnownMirror(
         cluster=known.cluster,

@@ -26,7 +26,7 @@ _STEP: Final = 500
 _LEVELS: Final = 3
 
 
-class _Entry(NamedTuple):
+class _Removal(NamedTuple):
     cookie: int
     ino: int
     name: bytes
@@ -55,7 +55,7 @@ async def page(txn: ReadTxn, volume: Volume, request: admin_pb2.RecentTrashReque
     return reply
 
 
-def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _Entry, owner: _Entry, entry: _Entry) -> bool:
+def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _Removal, owner: _Removal, entry: _Removal) -> bool:
     """False if the entry has been deleted meanwhile."""
     inode = find(txn, entry.ino)
     if inode is not None:
@@ -77,7 +77,7 @@ def _is_removed(txn: ReadTxn, directory: int) -> bool:
     return above is not None and bool(above.flags & TRASH)
 
 
-def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> Iterator[tuple[_Entry, ...]]:
+def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> Iterator[tuple[_Removal, ...]]:
     """The entries so many levels down, each after those above it, backwards from a position."""
     for entry in _backwards(txn, directory, start[0] if start else None):
         if levels == 1:
@@ -88,7 +88,7 @@ def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> It
                 yield (entry, *below)
 
 
-def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Entry]:
+def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Removal]:
     """The state can be scanned only forwards, so this reads one range of cookies at a time."""
     inode = find(txn, directory)
     end = 0 if inode is None else inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
@@ -99,5 +99,5 @@ def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Entr
             if (cookie := keys.number_at(key, 9)) >= top:
                 break
             ino, _, name = codec.decode_listing(value)
-            found.append(_Entry(cookie, ino, name))
+            found.append(_Removal(cookie, ino, name))
         yield from reversed(found)

@@ -88,7 +88,7 @@ class AdminPortService:
     async def _reported(self, volume: str = "", call: Call | None = None) -> None:
         """Like `_current`, and with what mounts have answered under leases: in one volume, or in all. With a tenant's `call`,
         only in its directories. Nodes other than the leader may lack the last moment, and so may a dashboard's page."""
-        if (leader_state := self._leadership.leader_state) is not None and not (call is not None and call.glances):
+        if (leader_state := self._leadership.leader_state) is not None and not (call is not None and call.is_polling):
             with contextlib.suppress(AdminError, Denied, CorruptState):  # the call itself meets these, and reports them
                 tops = call.tops(volume) if call is not None else []
                 await leader_state.leases.reported(self._find(volume).id if volume else 0, tops)

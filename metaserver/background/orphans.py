@@ -38,26 +38,26 @@ class Orphans:
         self._writes = writes
         self._held = held
         self._orphan_of = orphan_of
-        self._known: set[int] = set()
-        self._ready: dict[int, None] = {}  # known and not open, in the order in which they became so
+        self._orphans: set[int] = set()
+        self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became so
         self._reaping: set[int] = set()  # in a proposed Reap, and not known to be gone
         self._grace = True
         self._wake = asyncio.Event()
 
     @property
     def count(self) -> int:
-        return len(self._known)
+        return len(self._orphans)
 
     def load(self, inodes: Iterable[int]) -> None:
         """Load the orphans from the state at the start."""
-        self._known.update(inodes)
+        self._orphans.update(inodes)
 
     def end_grace(self) -> None:
         """Start reaping: every session from before the start has reconnected or ended, so all open files are known."""
         if not self._grace:
             return
         self._grace = False
-        for ino in sorted(self._known):
+        for ino in sorted(self._orphans):
             self.freed(ino)
 
     @property
@@ -72,15 +72,15 @@ class Orphans:
             if inode is None:
                 continue
             if inode.nlink == 0:
-                self._known.add(inode.ino)
+                self._orphans.add(inode.ino)
                 self.freed(inode.ino)
-            elif inode.ino in self._known:
-                self._known.discard(inode.ino)
+            elif inode.ino in self._orphans:
+                self._orphans.discard(inode.ino)
                 self._ready.pop(inode.ino, None)
 
     def freed(self, ino: int) -> None:
         """Reap the inode if it is an orphan, because no session has it open now."""
-        if ino in self._known and not self._grace and not self._held(ino):
+        if ino in self._orphans and not self._grace and not self._held(ino):
             self._ready[ino] = None
             self._wake.set()
 
@@ -105,7 +105,7 @@ class Orphans:
                 del self._ready[ino]
                 volume = self._orphan_of(ino)
                 if not volume:  # already removed, as directories are
-                    self._known.discard(ino)
+                    self._orphans.discard(ino)
                 elif not self._held(ino):  # otherwise it was opened again; `freed` brings it back
                     batch.setdefault(volume, []).append(ino)
                     self._reaping.add(ino)  # now: an open that is answered before the Reap is proposed would lose its file
@@ -124,6 +124,6 @@ class Orphans:
             if self._orphan_of(ino):  # larger than one step; a partly removed inode must not be opened
                 self._ready[ino] = None
             else:
-                self._known.discard(ino)
+                self._orphans.discard(ino)
                 self._reaping.discard(ino)
         return not result.errno

@@ -45,14 +45,15 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
 
 
 async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, ino: Ino, after: int) -> bool:
-    """Log one step, after recalling the holders whose room it may take (invariant L3). Returns whether it succeeded."""
-    inode, room = load_known(txn, ino), leases.room
-    scope = room.scope(inode.volume, ancestors.parents_of(txn, inode, after))
+    """Log one step, after recalling the leaseholders whose headroom it may take (invariant L3). Returns whether it
+    succeeded."""
+    inode, headroom = load_known(txn, ino), leases.headroom
+    scope = headroom.scope(inode.volume, ancestors.parents_of(txn, inode, after))
     cost_bytes = bytes_of(inode) * inode.nlink
-    displaced = room.displaced(scope, cost_bytes)
-    room.count_change(scope, cost_bytes, 1)
+    displaced = headroom.displaced(scope, cost_bytes)
+    headroom.count_change(scope, cost_bytes, 1)
     try:
         await leases.answered([(session, EVERYTHING) for session in displaced])
         return not (await writes.call(ops.Recharge(ino))).errno
     finally:
-        room.count_change(scope, cost_bytes, -1)
+        headroom.count_change(scope, cost_bytes, -1)

@@ -47,15 +47,15 @@ class Sweeper:
         writes: Writes,
         open_files: OpenFiles,
         interval_s: float = INTERVAL_S,
-        room: Callable[[], Awaitable[None]] | None = None,
+        pace: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`interval_s`: how often the trash is checked. `room` returns when the store has room to spare: removing inodes is
+        """`interval_s`: how often the trash is checked. `pace` returns when the store has room to spare: removing inodes is
         faster than writing the changes to disk, and clients would have to wait for that."""
         self._txn = txn
         self._writes = writes
         self._open_files = open_files
         self._interval_s = interval_s
-        self._room = room
+        self._pace = pace
         self._allowed = asyncio.Event()
         self._wake = asyncio.Event()
         self._volume = 0  # the volume that is being swept
@@ -152,8 +152,8 @@ class Sweeper:
         removed = 0
         while trash.has_work(self._txn, volume, self._writes.now_ns):
             self._volume = volume
-            if self._room is not None:
-                await self._room()
+            if self._pace is not None:
+                await self._pace()
             held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)
             step = ops.Sweep(volume, STEP, held or (), since, held is None)
             result = await self._writes.call(step)

@@ -1,13 +1,14 @@
 """The bytes of the changelog's files: a head, then blocks of records, each by itself whole or damaged.
 
     segment   magic 8 | version u32 | base: index u64, digest 16 | CRC u32
-    block     magic u32 | flags u32 | size u32 | stored u32 | formers u32 | records u32 | first u64 | last u64 | last_ns i64
-              | digest before 16 | digest after 16 | CRC of the body u32 | CRC of all before and the formers u32
-              | formers | body
+    block     magic u32 | flags u32 | size u32 | stored u32 | history u32 | records u32 | first u64 | last u64 | last_ns i64
+              | digest before 16 | digest after 16 | CRC of the body u32 | CRC of all before and the history u32
+              | history | body
 
-Integers are little-endian, CRC is CRC32C. The body is a serialized protos Records, deflated where that helps; the formers are a
-serialized Formers, in a place of their own so that a start reads them without the body. Blocks are chained by their digests:
-one that does not continue the one before it is not the next one, whatever its checksum says. Pure: no files here.
+Integers are little-endian, CRC is CRC32C. The body is a serialized protos Records, deflated where that helps; the history is a
+serialized History (path_history.py), in a place of its own so that a start reads it without the body. Blocks are chained by
+their digests: one that does not continue the one before it is not the next one, whatever its checksum says. Pure: no files
+here.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ BLOCK_BYTES: Final = 512 << 10
 
 #: No record is larger than a log entry (raft/log/record.py) and its additional fields.
 BODY_MAX: Final = 80 << 20
-FORMERS_MAX: Final = 64 << 20
+HISTORY_MAX: Final = 64 << 20
 
 _SEGMENT: Final = struct.Struct(f"<8sIQ{DIGEST_BYTES}sI")
 _SEGMENT_MAGIC: Final = b"KEELCHNG"
@@ -58,13 +59,13 @@ class Point(NamedTuple):
 START: Final = Point(0, NO_DIGEST)
 
 
-class Block(NamedTuple):
+class BlockHeader(NamedTuple):
     """The header of a block. `size` is the size of its records, `stored` that of the body on disk."""
 
     deflated: bool
     size: int
     stored: int
-    formers: int
+    history: int
     records: int
     first: int
     last_ns: int
@@ -75,7 +76,7 @@ class Block(NamedTuple):
     @property
     def total(self) -> int:
         """Bytes from this header to the next one."""
-        return BLOCK_HEAD_BYTES + self.formers + self.stored
+        return BLOCK_HEAD_BYTES + self.history + self.stored
 
 
 def pack_segment(base: Point) -> bytes:
@@ -100,33 +101,35 @@ def parse_segment(head: bytes) -> Point:
     return Point(index, digest)
 
 
-def pack(raw: bytes, records: int, formers: bytes, first: int, last_ns: int, before: bytes, after: Point) -> bytes:
+def pack(raw: bytes, records: int, history: bytes, first: int, last_ns: int, before: bytes, after: Point) -> bytes:
     """Build a block from `raw`, a serialized Records with `records` records."""
     body, deflated = deflate(raw)
     flags = _DEFLATED if deflated else 0
-    sizes = (len(raw), len(body), len(formers), records)
+    sizes = (len(raw), len(body), len(history), records)
     body_crc = google_crc32c.value(body)
     head = _BLOCK.pack(_BLOCK_MAGIC, flags, *sizes, first, after.index, last_ns, before, after.digest, body_crc, 0)[:-_CRC]
-    return b"".join((head, _crc(head + formers), formers, body))
+    return b"".join((head, _crc(head + history), history, body))
 
 
-def parse(head: bytes) -> Block:
+def parse(head: bytes) -> BlockHeader:
     """Parse a block's header without checking it. Its lengths say what to read for `check`. Raises Damaged."""
     if len(head) != _BLOCK.size:
         raise Damaged("the block is incomplete")
-    magic, flags, size, stored, formers, records, first, last, last_ns, before, after, body_crc, _ = _BLOCK.unpack(head)
-    if magic != _BLOCK_MAGIC or max(size, stored) > BODY_MAX or formers > FORMERS_MAX or first > last:
+    magic, flags, size, stored, history, records, first, last, last_ns, before, after, body_crc, _ = _BLOCK.unpack(head)
+    if magic != _BLOCK_MAGIC or max(size, stored) > BODY_MAX or history > HISTORY_MAX or first > last:
         raise Damaged("no block begins here")
-    return Block(bool(flags & _DEFLATED), size, stored, formers, records, first, last_ns, before, Point(last, after), body_crc)
+    return BlockHeader(
+        bool(flags & _DEFLATED), size, stored, history, records, first, last_ns, before, Point(last, after), body_crc
+    )
 
 
-def check(head: bytes, formers: bytes) -> None:
-    """Verify a block's header and formers. Raises Damaged."""
-    if _crc(head[:-_CRC] + formers) != head[-_CRC:]:
+def check(head: bytes, history: bytes) -> None:
+    """Verify a block's header and history. Raises Damaged."""
+    if _crc(head[:-_CRC] + history) != head[-_CRC:]:
         raise Damaged("the header of a block is damaged")
 
 
-def check_body(block: Block, body: bytes) -> None:
+def check_body(block: BlockHeader, body: bytes) -> None:
     """Verify a block's body. Raises Damaged."""
     if len(body) != block.stored or google_crc32c.value(body) != block.body_crc:
         raise Damaged(f"the records from {block.first} to {block.after.index} are damaged")

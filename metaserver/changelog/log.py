@@ -25,7 +25,7 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.model import Inode, Session
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import Damaged, Point
-from keelfs.metaserver.changelog.path_history import Formers
+from keelfs.metaserver.changelog.path_history import PathHistory
 from keelfs.metaserver.changelog.segments import Segments, Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.store.errors import StoreError
@@ -63,7 +63,7 @@ class Fresh(NamedTuple):
     errnos: list[int]
     numbers: list[int]
     unchanged: list[int]
-    formers: list[changelog_pb2.Former]
+    facts: list[changelog_pb2.HistoryFact]
     counters: tuple[int, ...]
 
 
@@ -99,7 +99,7 @@ class Changelog:
         """`keep_s`: how long records are kept; 0: only the size counts. `clock_ns`: the time of day."""
         self.bytes_max: Final = bytes_max
         self.keep_s: Final = keep_s
-        self.formers = Formers()
+        self.history = PathHistory()
         self._clock_ns = clock_ns
         self._segments = Segments(disk, directory, min(SEGMENT_MAX, max(bytes_max // 8, 1 << 16)), int(keep_s * 1e9))
         self._pending: list[Fresh] = []
@@ -113,8 +113,8 @@ class Changelog:
 
     def open(self, state: Point, sessions: Iterable[Session]) -> None:
         """Find the records up to `state`, where the replay will begin. Raises OSError."""
-        self._segments.open(state, self.formers.load)
-        self.formers.begin(sessions)
+        self._segments.open(state, self.history.load)
+        self.history.begin(sessions)
         self._last = self._segments.last
 
     # --- for the state machine and the checkpoints ---
@@ -163,7 +163,7 @@ class Changelog:
                 errnos,
                 numbers,
                 unchanged,
-                self.formers.learn(index, items, results),
+                self.history.learn(index, items, results),
                 counters,
             )
         )
@@ -177,7 +177,7 @@ class Changelog:
         self._pending, self._writing = [], []
         self.pending_bytes = 0
         self._last = self._restart = base
-        self.formers.begin(sessions)
+        self.history.begin(sessions)
         _wake(self._news)
 
     def freeze(self) -> None:
@@ -346,14 +346,14 @@ def _runs(records: Sequence[Fresh], size_max: int) -> Iterator[Sequence[Fresh]]:
 def _blocks(records: Sequence[Fresh]) -> list[bytes]:
     blocks: list[bytes] = []
     for run in _runs(records, block.BLOCK_BYTES):
-        formers = changelog_pb2.Formers(formers=[former for one in run for former in one.formers]).SerializeToString()
+        history = changelog_pb2.History(facts=[fact for one in run for fact in one.facts]).SerializeToString()
         first, last = run[0], run[-1]
         after = Point(last.index, last.digest)
-        blocks.append(block.pack(_encode(run), len(run), formers, first.index, last.now_ns, first.before.digest, after))
+        blocks.append(block.pack(_encode(run), len(run), history, first.index, last.now_ns, first.before.digest, after))
     return blocks
 
 
-def _piece(head: block.Block, read: Callable[[], bytes], after: int) -> Piece:
+def _piece(head: block.BlockHeader, read: Callable[[], bytes], after: int) -> Piece:
     """The records of a block after `after`."""
     whole = Piece(head.before, head.first, head.after, read(), head.deflated, head.size)
     if after < head.first:

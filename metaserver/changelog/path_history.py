@@ -1,4 +1,4 @@
-"""Former facts: where directories were before they were moved or removed, and which clients closed sessions belonged to.
+"""Path history: where directories were before they were moved or removed, and which clients closed sessions belonged to.
 
 A record names inodes and sessions by number, and the current state is not enough to find the path at that time. So each block
 of the changelog stores the few facts that its entries ended. All stored facts are kept in memory: at most FACTS_MAX, dropping
@@ -38,8 +38,8 @@ class Who(NamedTuple):
     identity: str
 
 
-class Formers:
-    """The table of former facts. Use it on the event loop only."""
+class PathHistory:
+    """The stored facts. Use it on the event loop only."""
 
     def __init__(self) -> None:
         self._moves: dict[int, list[Move]] = {}
@@ -51,12 +51,12 @@ class Formers:
         """Load the sessions that are open in the state."""
         self._open = {one.session: Who(one.volume, one.client, one.identity) for one in sessions}
 
-    def load(self, kept: changelog_pb2.Formers) -> None:
+    def load(self, kept: changelog_pb2.History) -> None:
         """Add the facts of a block. Call this in the order of blocks."""
-        for one in kept.formers:
+        for one in kept.facts:
             self._add(one)
 
-    def learn(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.Former]:
+    def learn(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
         """Record and return the facts that an entry ended. Runs for every entry; a typical item costs one set lookup."""
         noted = _NOTED
         for item in items:
@@ -64,8 +64,8 @@ class Formers:
                 return self._learn_all(index, items, results)
         return []
 
-    def _learn_all(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.Former]:
-        found: list[changelog_pb2.Former] = []
+    def _learn_all(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
+        found: list[changelog_pb2.HistoryFact] = []
         for item, result in zip(items, results, strict=True):
             if not result.errno and not result.again:
                 found += self._learn(index, item.op, result)
@@ -85,14 +85,14 @@ class Formers:
     def who(self, session: int) -> Who | None:
         return self._open.get(session) or self._closed.get(session)
 
-    def _learn(self, index: int, op: object, result: Result) -> list[changelog_pb2.Former]:
+    def _learn(self, index: int, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:
         match op:
             case ops.OpenSession():
                 self._open[result.first] = Who(op.volume, op.client, op.identity)
             case ops.CloseSession():
                 who = self._open.pop(op.session, None)
                 if who is not None:
-                    closed = changelog_pb2.Former(
+                    closed = changelog_pb2.HistoryFact(
                         index=index, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
                     )
                     return [closed]
@@ -103,7 +103,7 @@ class Formers:
                 return [_left(index, one.ino, parent, name) for one, parent, name in sides if one is not None and one.is_dir]
         return []
 
-    def _add(self, one: changelog_pb2.Former) -> None:
+    def _add(self, one: changelog_pb2.HistoryFact) -> None:
         if one.session:
             self._closed.put(one.session, Who(one.volume_id, one.client, one.identity))
             return
@@ -117,5 +117,5 @@ class Formers:
                 del self._moves[oldest]
 
 
-def _left(index: int, directory: int, parent: int, name: bytes) -> changelog_pb2.Former:
-    return changelog_pb2.Former(index=index, directory=directory, parent=parent, name=name)
+def _left(index: int, directory: int, parent: int, name: bytes) -> changelog_pb2.HistoryFact:
+    return changelog_pb2.HistoryFact(index=index, directory=directory, parent=parent, name=name)

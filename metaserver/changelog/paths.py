@@ -19,7 +19,7 @@ from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.changelog.path_history import Formers
+from keelfs.metaserver.changelog.path_history import PathHistory
 
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000
@@ -48,17 +48,17 @@ NOWHERE: Final = Trail(b"", ())
 class Paths:
     """After it has read about `entries_max` entries, it searches no further."""
 
-    def __init__(self, txn: ReadTxn, formers: Formers, entries_max: int = sys.maxsize) -> None:
+    def __init__(self, txn: ReadTxn, history: PathHistory, entries_max: int = sys.maxsize) -> None:
         self._entries_left = entries_max
         self._txn = txn
-        self._formers = formers
+        self._history = history
         self._names: BoundedMap[int, _Name] = BoundedMap(KEPT_MAX)
         self._work = 0  # levels and entries since the last pause
 
     def learn(self, ino: int, parent: int, name: bytes, index: int) -> None:
-        """Cache the inode's name as of the record `index`. For a directory that has moved since, `Formers` has the name."""
-        if self._formers.moved(ino) <= index:
-            self._names.put(ino, _Name(parent, name, self._formers.moved(ino)))
+        """Cache the inode's name as of the record `index`. For a directory that has moved since, `PathHistory` has the name."""
+        if self._history.moved(ino) <= index:
+            self._names.put(ino, _Name(parent, name, self._history.moved(ino)))
 
     def forget(self, ino: int) -> None:
         """Drop the cached name of an inode that has lost a name."""
@@ -100,12 +100,12 @@ class Paths:
 
     async def _name(self, ino: int, index: int) -> _Name | None:
         """The inode's name at `index`. Parent 0: it is a volume's root. None: the name is no longer known."""
-        formers = self._formers
-        place = formers.place(ino, index)
+        history = self._history
+        place = history.place(ino, index)
         if place is not None:
             return _Name(place.parent, place.name, place.index)
         kept = self._names.get(ino)
-        if kept is not None and kept.moved == formers.moved(ino):
+        if kept is not None and kept.moved == history.moved(ino):
             return kept
         try:
             inode = reads.getattr(self._txn, ino)
@@ -115,7 +115,7 @@ class Paths:
         if not parent:
             return _Name(0, b"", 0) if inode.is_dir and inode.nlink else None
         name = await self._search(parent, ino, everything=inode.is_dir)
-        place = formers.place(ino, index)  # it may have moved during the search
+        place = history.place(ino, index)  # it may have moved during the search
         return _Name(parent, name, 0) if place is None else _Name(place.parent, place.name, place.index)
 
     async def _search(self, parent: int, ino: int, *, everything: bool) -> bytes:
@@ -127,7 +127,7 @@ class Paths:
                 self._entries_left -= len(page.entries)
                 self._work += len(page.entries)
                 for one in page.entries:
-                    self._names.put(one.dentry.ino, _Name(parent, one.name, self._formers.moved(one.dentry.ino)))
+                    self._names.put(one.dentry.ino, _Name(parent, one.name, self._history.moved(one.dentry.ino)))
                     if one.dentry.ino == ino:
                         return one.name
                 if page.eof:

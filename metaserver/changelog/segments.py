@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.changelog import block
-from keelfs.metaserver.changelog.block import Block, Damaged, Point
+from keelfs.metaserver.changelog.block import BlockHeader, Damaged, Point
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.protos import changelog_pb2
 from keelfs.raft.log.atomic_file import replace
@@ -53,7 +53,7 @@ class Placed(NamedTuple):
     """A block and its position in the file."""
 
     offset: int
-    block: Block
+    block: BlockHeader
 
 
 class Segment(NamedTuple):
@@ -90,7 +90,7 @@ class Segments:
         """The end of the files. `all` must not be empty."""
         return self.all[-1].last
 
-    def open(self, state: Point, learn: Callable[[changelog_pb2.Formers], None] = lambda formers: None) -> None:
+    def open(self, state: Point, learn: Callable[[changelog_pb2.History], None] = lambda history: None) -> None:
         """Find the records up to `state`. Raises OSError."""
         disk, directory = self._disk, self._directory
         disk.make_directory(directory)
@@ -186,7 +186,7 @@ class Segments:
     def read(self, segment: Segment, placed: Placed) -> bytes:
         """Read and check the body of a block. Blocks on the disk. Raises Trimmed, Damaged, OSError."""
         try:
-            body = self._read(segment, placed.block.stored, placed.offset + block.BLOCK_HEAD_BYTES + placed.block.formers)
+            body = self._read(segment, placed.block.stored, placed.offset + block.BLOCK_HEAD_BYTES + placed.block.history)
         except FileNotFoundError as error:
             raise Trimmed(placed.block.first - 1, self.first) from error
         block.check_body(placed.block, body)
@@ -208,17 +208,17 @@ class Segments:
         parts = [block.pack_segment(segment.base)]
         placed: list[Placed] = []
         offset = block.SEGMENT_HEAD_BYTES
-        run: list[tuple[Block, bytes, bytes]] = []
+        run: list[tuple[BlockHeader, bytes, bytes]] = []
         for position, one in enumerate(segment.blocks, 1):
             body = self.read(segment, one)
             raw = block.inflate(body, one.block.size) if one.block.deflated else body
-            run.append((one.block, raw, self._read(segment, one.block.formers, one.offset + block.BLOCK_HEAD_BYTES)))
+            run.append((one.block, raw, self._read(segment, one.block.history, one.offset + block.BLOCK_HEAD_BYTES)))
             if sum(len(data) for _, data, _ in run) < block.BLOCK_BYTES and position < len(segment.blocks):
                 continue
             first, last = run[0][0], run[-1][0]
-            count, formers = sum(head.records for head, _, _ in run), b"".join(kept for _, _, kept in run)
+            count, history = sum(head.records for head, _, _ in run), b"".join(kept for _, _, kept in run)
             raw = b"".join(data for _, data, _ in run)
-            parts.append(block.pack(raw, count, formers, first.first, last.last_ns, first.before, last.after))
+            parts.append(block.pack(raw, count, history, first.first, last.last_ns, first.before, last.after))
             placed.append(Placed(offset, block.parse(parts[-1][: block.BLOCK_HEAD_BYTES])))
             offset += len(parts[-1])
             run = []
@@ -269,7 +269,7 @@ class Segments:
             if error.errno not in (errno.ENOENT, *_FULL):
                 raise
 
-    def _scan(self, name: str, until: int, learn: Callable[[changelog_pb2.Formers], None]) -> Segment | None:
+    def _scan(self, name: str, until: int, learn: Callable[[changelog_pb2.History], None]) -> Segment | None:
         """The valid, connected blocks of a file up to the index `until`."""
         disk = self._disk
         fd = disk.open(os.path.join(self._directory, name))
@@ -280,13 +280,13 @@ class Segments:
             while head := disk.read(fd, block.BLOCK_HEAD_BYTES, offset):
                 try:
                     one = block.parse(head)
-                    formers = disk.read(fd, one.formers, offset + block.BLOCK_HEAD_BYTES) if one.formers else b""
-                    block.check(head, formers)
+                    history = disk.read(fd, one.history, offset + block.BLOCK_HEAD_BYTES) if one.history else b""
+                    block.check(head, history)
                 except Damaged:
                     break  # the end of the file; if it should not be, the state's digest will show it
                 if one.before != last.digest or one.after.index > until:
                     break
-                learn(changelog_pb2.Formers.FromString(formers))
+                learn(changelog_pb2.History.FromString(history))
                 placed.append(Placed(offset, one))
                 offset, last = offset + one.total, one.after
             if head.strip(b"\0"):  # the rest may be torn, and must not be found once the state has passed it

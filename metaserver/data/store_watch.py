@@ -131,9 +131,9 @@ class StoreWatch:
                 self._lost.pop(number, None)
 
     def _stranger(self, record: pb.StoreOwner) -> str:
-        """The owner in a foreign record, for messages. Empty if it is the source from which this cluster has taken over, and
+        """The owner in a foreign record, for messages. Empty if it is the source that this cluster has replaced, and
         the record is from before that: `keelfs mirror promote` has not claimed the objects yet."""
-        turn = succession.taken_over(self._txn)
+        turn = succession.predecessor(self._txn)
         is_former = turn is not None and (turn.cluster, turn.own) == (record.cluster, self._resources.cluster_id())
         if is_former and record.next_slice < inode_creation.counter(self._txn, keys.NEXT_SLICE):
             return ""

@@ -54,7 +54,7 @@ class BackgroundWork:
         self._stores = stores
         self._owns_data = owns_data
         self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
-        self.sweeper: Final = Sweeper(store, writes, tables.open_files, room=resources.pressure.room_to_spare)
+        self.sweeper: Final = Sweeper(store, writes, tables.open_files, pace=resources.pressure.wait_for_capacity)
         self.deletes: Final = Deletes(
             self._to_delete,
             resources.clock,

@@ -124,12 +124,12 @@ class Leadership:
         self._on_change()
 
     async def _ask_and_begin(self) -> None:
-        """Ask the mirrors whether one has taken over, then serve. After a takeover, this cluster is fenced."""
+        """Ask the mirrors whether one has been promoted, then serve. After a promotion, this cluster is fenced."""
         while True:
             try:
-                await promotion.see_who_owns(self._resources)
+                await promotion.fence_if_replaced(self._resources)
             except ReplicationError as error:
-                _log.warning("another cluster has taken over, and that could not be saved", reason=str(error))
+                _log.warning("another cluster has replaced this one, and that could not be saved", reason=str(error))
                 await asyncio.sleep(_AGAIN_S)
             except Exception as error:
                 self._resources.on_fatal(error)
@@ -153,7 +153,7 @@ class Leadership:
         """Begin a new leadership because the state was changed outside the current one (a repair, or a cluster that owns its
         data again). Clients resume their sessions and drop their caches."""
         if self.leader_state is not None:
-            _log.info("the state was changed by a repair or takeover; clients reconnect and drop their caches")
+            _log.info("the state was changed by a repair or promotion; clients reconnect and drop their caches")
             self._change(leading=True)
 
     def close(self) -> None:

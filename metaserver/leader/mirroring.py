@@ -43,7 +43,7 @@ class Mirroring:
             self.follower = Follower(resources, self._follow_successor)
             self.reports = Reports(resources, source)
             self.forwarded_sessions = self._make_forwarded_sessions(source, sessions, self.follower, self.reports)
-        elif (turn := succession.taken_over(store)) is not None and turn.own == resources.cluster_id():
+        elif (turn := succession.predecessor(store)) is not None and turn.own == resources.cluster_id():
             self.predecessor = Predecessor(resources, turn)
 
     def start(self, tasks: LeaderTasks) -> None:

@@ -1,10 +1,10 @@
 """Decides when the leader may carry out a request, given the leases that mounts hold.
 
 - A request waits until other sessions have returned the directories in its footprint (invariant L1).
-- A change also waits for the holders whose room below a quota it may need (room.py).
-- A request whose answer sums up many directories waits for reports. The holders keep their leases.
-- A change from a holder's journal never waits, because that would reorder the journal. If it would overwrite what another mount
-  has done since, it is refused (conflicts.py). If it only meets another mount's lease, the mount has to send it again.
+- A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
+- A request whose answer sums up many directories waits for reports. The leaseholders keep their leases.
+- A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
+  mount has done since, it is refused (conflicts.py). If it only meets another mount's lease, the mount has to send it again.
 
 A change from a journal has `at_ns`, the time at which the mount made it. It is late if its lease was revoked, or came from an
 earlier leader. Changes that no lease covers, late ones included, are tracked until they are applied. No lease is granted on a
@@ -31,7 +31,7 @@ from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.conflicts import Conflicts
-from keelfs.metaserver.lease.growth import Growth
+from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, adjust
 from keelfs.metaserver.lease.records import DIRECTORY
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
@@ -74,7 +74,7 @@ class Admission:
         self._txn = txn
         self._table = table
         self._unlimited = unlimited
-        self.growth: Final = Growth(txn, table, unlimited)
+        self.growth: Final = GrowthLimits(txn, table, unlimited)
         self._conflicts = Conflicts(txn)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
@@ -101,12 +101,12 @@ class Admission:
             return False
         wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)
         if not wanted and sums_up and not reported:
-            holders = table.holders_near(stream.volume, _tops(stream))
-            wanted, reported = [(one, REPORT) for one in holders if one != stream.session], True
+            leaseholders = table.leaseholders_near(stream.volume, _tops(stream))
+            wanted, reported = [(one, REPORT) for one in leaseholders if one != stream.session], True
         if wanted:
             table.wait(wanted, partial(again, reported))
             return True
-        return kind in wire.CHANGES and self._makes_room(stream, kind, message, partial(again, reported))
+        return kind in wire.CHANGES and self._awaits_headroom(stream, kind, message, partial(again, reported))
 
     async def reach(self, volume: Volume, path: bytes) -> None:
         """Return when no lease is in the way of a path from the volume's root."""
@@ -140,11 +140,11 @@ class Admission:
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))
 
-    def _makes_room(self, stream: Stream, kind: str, message: Any, then: Callable[[], None]) -> bool:
-        """Recall the holders that a change displaces, if there are any. Nobody takes their place meanwhile."""
+    def _awaits_headroom(self, stream: Stream, kind: str, message: Any, then: Callable[[], None]) -> bool:
+        """Recall the leaseholders that a change displaces, if there are any. Nobody takes their place meanwhile."""
         table, volume = self._table, stream.volume
         scope, cost_bytes, rescopes = self._charge(volume, kind, message)
-        displaced = table.holders_in(volume, _tops(stream)) if rescopes else table.room.displaced(scope, cost_bytes)
+        displaced = table.leaseholders_in(volume, _tops(stream)) if rescopes else table.headroom.displaced(scope, cost_bytes)
         if not displaced and kind == "rename" and message.parent != message.parent2:
             displaced = self._left_behind(volume, message)
         if not displaced:
@@ -159,7 +159,7 @@ class Admission:
         return True
 
     def _left_behind(self, volume: int, rename: meta_pb2.Rename) -> list[int]:
-        """The holders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
+        """The leaseholders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
         moves = [(rename.parent, rename.name, rename.parent2), (rename.parent2, rename.name2, rename.parent)]
         found: list[int] = []
         with contextlib.suppress(CorruptState):  # the request itself meets the damage
@@ -170,12 +170,13 @@ class Admission:
         return found
 
     def _losing(self, subtrees: dict[int, Subtree], source: int, target: int) -> Iterator[int]:
-        """The holders that can enter `source` and not `target`. After the work of one walk: all whose subtree has `source`."""
+        """The leaseholders that can enter `source` and not `target`. After the work of one walk: all whose subtree has
+        `source`."""
         above, left = {number for number, _ in quotas.above(self._txn, source)}, ancestors.REACH
-        for holder, one in subtrees.items():
+        for leaseholder, one in subtrees.items():
             before = one.work
             if one.top in above and (left <= 0 or (one.may_enter(source) and not one.may_enter(target))):
-                yield holder
+                yield leaseholder
             left -= one.work - before
 
     def _charge(self, volume: int, kind: str, message: Any) -> _Charge:
@@ -185,7 +186,7 @@ class Admission:
             return _FREE  # the change will fail
 
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
-        txn, scope_of = self._txn, partial(self._table.room.scope, volume)
+        txn, scope_of = self._txn, partial(self._table.headroom.scope, volume)
         parents = footprint.parents(kind, message)
         if parents:
             scopes = [scope_of((ino,)) for ino in dict.fromkeys(parents)]
@@ -231,7 +232,7 @@ class Admission:
         return None
 
     def may_be_open(self, stream: Stream, ino: int) -> bool:
-        """Whether a holder may have opened this inode: it exists for the session, or is still in the journal."""
+        """Whether a leaseholder may have opened this inode: it exists for the session, or is still in the journal."""
         inode = footprint.find(self._txn, ino)
         if inode is None:
             return inode_creation.is_leased(self._txn, stream.session, ino)
@@ -288,7 +289,7 @@ class Admission:
         for ino in change.moving:
             adjust(self._moving, ino, by)
         if change.charge is not _FREE:
-            self._table.room.count_change(change.charge.scope, change.charge.cost_bytes, by)
+            self._table.headroom.count_change(change.charge.scope, change.charge.cost_bytes, by)
             self._table.bar(change.volume, by * change.charge.rescopes)
 
 

@@ -1,8 +1,8 @@
-"""Keeps a stream with a guard from taking the room on which the journals of other mounts rely.
+"""Stops a restricted client from using quota that is reserved for the write-back changes of other mounts.
 
-A change from a journal never waits for room, so room.py trusts each holder to stay within its window. This module checks that.
-A refusal fences the session, so the rules count only the bytes that a request itself states. The state lags behind the journal,
-and an estimate from it could exceed that of an honest mount.
+A change from a journal never waits for headroom, so headroom.py trusts each leaseholder to stay within its window. This module
+checks that. A refusal fences the session, so the rules count only the bytes that a request itself states. The state lags behind
+the journal, and an estimate from it could exceed that of an honest mount.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
 
-#: A volume that holds more has no leases. Beyond twice as much, it grows by at most STEP_BYTES a change. So its holders are
-#: gone long before it reaches BYTES_MAX.
+#: A volume that holds more has no leases. Beyond twice as much, it grows by at most STEP_BYTES a change. So its leaseholders
+#: are gone long before it reaches BYTES_MAX.
 VAST_BYTES: Final = BYTES_MAX // 4
 STEP_BYTES: Final = 1 << 40
 
@@ -51,7 +51,7 @@ class _Window:
     spent_bytes: int = 0
 
 
-class Growth:
+class GrowthLimits:
     """For one leadership. `unlimited`: the volumes that certainly have no limits."""
 
     def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int]) -> None:
@@ -96,7 +96,7 @@ class Growth:
                 window.spent_bytes += cost
 
     def note_lease(self, session: LiveSession) -> None:
-        """The session gets a lease, and with it room for a whole window."""
+        """The session gets a lease, and with it headroom for a whole window."""
         session.has_leased = True
         if session.id in self._windows:
             self._windows[session.id].spent_bytes = 0
@@ -109,16 +109,17 @@ class Growth:
         return used
 
     def _take_window(self, session: int, subtree: Subtree, seq: int, cost: int) -> None:
-        """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is room."""
+        """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is
+        headroom."""
         window, table = self._windows[session], self._table
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return
         pending = window.pending_bytes + cost
         exceeds = pending + window.spent_bytes > footprint.WINDOW_BYTES
-        if exceeds or not table.count(session):  # otherwise its room is kept
-            others = table.room.displaced(table.room.scope(subtree.volume, (subtree.top,)), pending) - {session}
+        if exceeds or not table.count(session):  # otherwise its headroom is kept
+            others = table.headroom.displaced(table.headroom.scope(subtree.volume, (subtree.top,)), pending) - {session}
             if others and exceeds:
-                raise FsError(errno.ENOSPC, "the journal exceeds its window, and other mounts need the remaining room")
+                raise FsError(errno.ENOSPC, "the journal exceeds its window, and other mounts need the remaining headroom")
             table.wait([(other, EVERYTHING) for other in others])
         window.pending[seq], window.pending_bytes = cost, pending
 
@@ -131,7 +132,7 @@ class Growth:
         self._steps_bytes[session.volume] += size
 
     def _require_quota(self, subtree: Subtree, kind: str, message: Any, size: int) -> None:
-        """Bound a removed file by the quota of the grant's directory before it takes room from leases. `size` may be all
+        """Bound a removed file by the quota of the grant's directory before it takes headroom from leases. `size` may be all
         overwrites, hence the factor 2. An allocation is checked for every file, because its removal may be on the way."""
         txn = self._txn
         inode = footprint.find(txn, footprint.inodes(kind, message)[-1])

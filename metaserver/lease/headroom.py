@@ -1,13 +1,13 @@
-"""Keeps room below quotas for the changes that holders have answered and the state does not have yet.
+"""Keeps headroom below quotas for the changes that leaseholders have answered and the state does not have yet.
 
-A holder's unanswered changes fit into its window (footprint.py), and each answer frees a part of the window again. Invariant
-L3:
+A leaseholder's unanswered changes fit into its window (footprint.py), and each answer frees a part of the window again.
+Invariant L3:
 
-    an account's headroom >= one window for each holder below it + the cost of other changes in progress
+    an account's headroom >= one window for each leaseholder below it + the cost of other changes in progress
 
-The leader checks this before it grants a lease, before it accepts another change, and before it answers a holder. If the room
-is too small, the holders return their leases. So close to a limit the service decides every change, and quotas stay exact.
-Soft limits count like hard ones.
+The leader checks this before it grants a lease, before it accepts another change, and before it answers a leaseholder. If the
+headroom is too small, the leaseholders return their leases. So close to a limit the service decides every change, and quotas
+stay exact. Soft limits count like hard ones.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ def adjust(counts: Counter[_K], key: _K, by: int) -> None:
         counts.pop(key, None)
 
 
-class LeaseRoom:
-    """The accounts that have holders, or changes in progress."""
+class Headroom:
+    """The accounts that have leaseholders, or changes in progress."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self._holders: dict[bytes, Counter[int]] = {}  # account -> leases by session
+        self._leaseholders: dict[bytes, Counter[int]] = {}  # account -> leases by session
         self._accounts: dict[int, Counter[bytes]] = {}  # session -> leases by account
         self._bytes: Counter[bytes] = Counter()  # of changes in progress
         self._changes: Counter[bytes] = Counter()
@@ -59,10 +59,10 @@ class LeaseRoom:
     def count_lease(self, session: int, scope: Scope, by: int) -> None:
         """A lease begins (1) or ends (-1)."""
         for account in scope:
-            adjust(self._holders.setdefault(account, Counter()), session, by)
+            adjust(self._leaseholders.setdefault(account, Counter()), session, by)
             adjust(self._accounts.setdefault(session, Counter()), account, by)
-            if not self._holders[account]:
-                del self._holders[account]
+            if not self._leaseholders[account]:
+                del self._leaseholders[account]
             if not self._accounts[session]:
                 del self._accounts[session]
 
@@ -73,28 +73,28 @@ class LeaseRoom:
             adjust(self._changes, account, by)
 
     def admits_lease(self, scope: Scope) -> bool:
-        """Whether there is room for another holder, with one window to spare: otherwise its first change would end the
+        """Whether there is headroom for another leaseholder, with one window to spare: otherwise its first change would end the
         lease."""
         return all(self._fits(account, 2 * WINDOW_BYTES, 2 * WINDOW_CHANGES) for account in scope)
 
     def displaced(self, scope: Iterable[bytes], cost_bytes: int) -> set[int]:
-        """The sessions that must return their leases to make room for a change of this cost."""
-        tight = [account for account in scope if account in self._holders and not self._fits(account, cost_bytes, 1)]
-        return {session for account in tight for session in self._holders[account]}
+        """The sessions that must return their leases to free headroom for a change of this cost."""
+        tight = [account for account in scope if account in self._leaseholders and not self._fits(account, cost_bytes, 1)]
+        return {session for account in tight for session in self._leaseholders[account]}
 
-    def displaced_by(self, holder: int) -> set[int]:
-        """The sessions that must return their leases now that changes of this holder are applied."""
+    def displaced_by(self, leaseholder: int) -> set[int]:
+        """The sessions that must return their leases now that changes of this leaseholder are applied."""
         try:
-            return self.displaced(self._accounts.get(holder, ()), 0)
+            return self.displaced(self._accounts.get(leaseholder, ()), 0)
         except CorruptState:
-            return {holder}
+            return {leaseholder}
 
     def _fits(self, account: bytes, more_bytes: int, more_changes: int) -> bool:
         if self._txn.get(account) is None:
             return True  # removed, with its limits
-        holders = len(self._holders.get(account, ()))
-        size = holders * WINDOW_BYTES + self._bytes[account] + more_bytes
-        inodes = (holders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
+        leaseholders = len(self._leaseholders.get(account, ()))
+        size = leaseholders * WINDOW_BYTES + self._bytes[account] + more_bytes
+        inodes = (leaseholders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
         if account.startswith(keys.LEDGER):
             used, settings = quotas.in_use(self._txn, keys.short_at(account, 1))
             return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.inodes_max)

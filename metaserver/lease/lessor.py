@@ -1,8 +1,8 @@
 """Grants exclusive leases: with a new directory, or on request for an existing one.
 
 No other mount has seen a new directory. For an existing one, the leader first enters the lease in the table, then has the other
-mounts drop the directory from their caches, and only then tells the holder. If another mount uses the directory in between, the
-lease is dropped and the request refused.
+mounts drop the directory from their caches, and only then tells the leaseholder. If another mount uses the directory in
+between, the lease is dropped and the request refused.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Lessor:
         lease = self._offer(stream, directory)
         if lease is None:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
-        readers = len(self.interest.entry_holders(directory))
+        readers = len(self.interest.entry_watchers(directory))
         entries_max = min(request.acquire_lease.entries_max, INVALIDATIONS_MAX // max(readers, 1))
         found, files = self._collect(stream, directory, entries_max)
         self.table.add(directory.ino, lease)
@@ -101,7 +101,7 @@ class Lessor:
 
     def _is_free(self, stream: Stream, file: Inode) -> bool:
         """Whether a lease may cover a file: no other session has it open, and no change of it is in progress. Its ctime must
-        not be in the future, because the holder's late changes would conflict with it."""
+        not be in the future, because the leaseholder's late changes would conflict with it."""
         if not _grant_allows(stream, file):
             return False
         open_elsewhere = self.open_files.is_open_elsewhere(stream.session, file.ino)
@@ -128,11 +128,11 @@ class Lessor:
             return None
         if directory.flags & TRASH or reads.is_removed(self.txn, directory._replace(parent=directory.ino)):
             return None
-        scope = table.room.scope(volume, (directory.ino,))
-        return Lease(session, volume, scope) if table.room.admits_lease(scope) else None
+        scope = table.headroom.scope(volume, (directory.ino,))
+        return Lease(session, volume, scope) if table.headroom.admits_lease(scope) else None
 
     def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, found: dict[bytes, bytes]) -> None:
-        lease.known = True
+        lease.is_sent = True
         if (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
         limit = lease.scope[0] if lease.scope else b""
@@ -145,7 +145,7 @@ class Lessor:
     def add_to_answer(self, stream: Stream, made: Inode) -> None:
         """Add the lease on a new directory to the stream's last response, which answers the MkDir."""
         lease = self.table.get(made.ino)
-        if lease is None or lease.known or lease.session != stream.session:
+        if lease is None or lease.is_sent or lease.session != stream.session:
             return
         try:
             found, _ = records.collect(self.txn, reads.getattr(self.txn, made.ino), 0, lambda _: False)
@@ -171,7 +171,7 @@ class Lessor:
         if item.at_ns:
             above = self.table.get(made.parent)
             if above is not None and above.session == item.session:
-                self.table.add(made.ino, Lease(item.session, made.volume, above.scope, known=True))
+                self.table.add(made.ino, Lease(item.session, made.volume, above.scope, is_sent=True))
         elif session.stream is not None:
             with contextlib.suppress(CorruptState):  # an observer must not fail
                 if (lease := self._offer(session.stream, made)) is not None:
@@ -188,26 +188,26 @@ class Lessor:
             self._removed.append(result.other.ino)
 
     def _keep_open(self, _: Item, result: Result) -> None:
-        """A holder that is away may have opened any file of a revoked directory. Files that leave the directory count as open
-        until the holder is back and lists what it has open."""
+        """A leaseholder that is away may have opened any file of a revoked directory. Files that leave the directory count as
+        open until the leaseholder is back and lists what it has open."""
         for directory in filter(None, (result.parent, result.parent2)):
-            for number in self.table.former_holders(directory.ino):
+            for number in self.table.revoked_from(directory.ino):
                 session = self.sessions.get(number)
                 if session is not None and session.stream is None and not self.open_files.is_full(number, leased=True):
                     for inode in filter(None, (result.inode, result.other)):
                         self.open_files.add(number, inode.ino)
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
-        """After an entry: end the leases of removed directories, and recall holders that have run out of room. The recall
-        precedes the answers, which would renew the holder's window."""
+        """After an entry: end the leases of removed directories, and recall leaseholders that have run out of headroom. The
+        recall precedes the answers, which would renew the leaseholder's window."""
         table = self.table
         while self._removed:
             ino = self._removed.pop()
             if (lease := table.get(ino)) is not None:
                 table.drop(lease.session, (ino,))
-        for holder in {item.session for item in items if item.at_ns}:
-            displaced = table.room.displaced_by(holder)
-            if table.count(holder) > HELD_MAX:
-                displaced.add(holder)
+        for leaseholder in {item.session for item in items if item.at_ns}:
+            displaced = table.headroom.displaced_by(leaseholder)
+            if table.count(leaseholder) > HELD_MAX:
+                displaced.add(leaseholder)
             if displaced:
                 table.wait([(session, EVERYTHING) for session in displaced])

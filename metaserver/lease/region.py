@@ -1,4 +1,4 @@
-"""The part of a volume that a tenant's request concerns. Holders elsewhere are neither asked nor awaited."""
+"""The part of a volume that a tenant's request concerns. Leaseholders elsewhere are neither asked nor awaited."""
 
 from __future__ import annotations
 

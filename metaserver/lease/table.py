@@ -1,10 +1,10 @@
 """The table of exclusive leases: which session holds which directory, and the recalls that are in progress.
 
-A holder answers a recall when the state has all its changes. If it has not answered after a lease period, the leader revokes
-the lease. The holder's remaining changes are late then, and admission.py decides whether they still count.
+A leaseholder answers a recall when the state has all its changes. If it has not answered after a lease period, the leader
+revokes the lease. The leaseholder's remaining changes are late then, and admission.py decides whether they still count.
 
-The table lives in the leader's memory. A new leader treats every earlier session as a holder of its whole volume, and recalls
-everything. The volume's grace period lasts until all have answered, or their lease period is over.
+The table lives in the leader's memory. A new leader treats every earlier session as a leaseholder of its whole volume, and
+recalls everything. The volume's grace period lasts until all have answered, or their lease period is over.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from keelfs.core.inode import ancestors
 from keelfs.core.model import Inode, Session
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease.headroom import LeaseRoom, Scope, adjust
+from keelfs.metaserver.lease.headroom import Headroom, Scope, adjust
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import Sessions
@@ -47,15 +47,15 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """`known`: the holder has been sent the lease. Until then the leader can drop it without a recall."""
+    """`is_sent`: the leaseholder has been sent the lease. Until then the leader can drop it without a recall."""
 
     session: int
     volume: int
     scope: Scope
-    known: bool = False
+    is_sent: bool = False
 
 
-class Holder(NamedTuple):
+class Leaseholder(NamedTuple):
     """The mount that holds a directory, by its client's name."""
 
     directory: int
@@ -102,7 +102,7 @@ class LeaseTable:
         self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
         self._late: dict[int, _Late] = {}  # by session
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
-        self.room = LeaseRoom(txn)
+        self.headroom = Headroom(txn)
         self.get = self._leases.get
         self.recalled = 0
         self.slowest = SlowRecall(0.0, "")
@@ -160,41 +160,42 @@ class LeaseTable:
         return [ino for ino in places if ino in self._leases]
 
     def covers(self, item: Item, result: Result) -> bool:
-        """Whether a holder made this change under a lease that it still has. Then no other mount has cached the old state."""
+        """Whether a leaseholder made this change under a lease that it still has. Then no other mount has cached the old
+        state."""
         inode = result.parent or result.inode
         if not item.at_ns or inode is None or item.session in self._late:
             return False
         return self.holds(item.session, inode.ino if inode.is_dir else inode.parent)
 
-    def holder(self, inode: Inode) -> Holder | None:
+    def leaseholder(self, inode: Inode) -> Leaseholder | None:
         """Who holds this inode exclusively. Recalls nothing."""
-        return next((Holder(ino, self._client(self._leases[ino].session)) for ino in self.covering(inode)), None)
+        return next((Leaseholder(ino, self._client(self._leases[ino].session)) for ino in self.covering(inode)), None)
 
-    def holders(self, volume: int) -> list[int]:
+    def leaseholders(self, volume: int) -> list[int]:
         """The sessions with leases in a volume."""
         return [session for session in self._held if self._volume(session) == volume]
 
-    def holders_near(self, volume: int, tops: Collection[int]) -> list[int]:
-        """The holders whose grants overlap the trees at `tops`. Without `tops`, here and below: the whole volume."""
+    def leaseholders_near(self, volume: int, tops: Collection[int]) -> list[int]:
+        """The leaseholders whose grants overlap the trees at `tops`. Without `tops`, here and below: the whole volume."""
         region, subtrees = Region(self._txn, tops), self.subtrees(volume) if tops else {}
-        return [one for one in self.holders(volume) if one not in subtrees or region.overlaps(subtrees[one].top)]
+        return [one for one in self.leaseholders(volume) if one not in subtrees or region.overlaps(subtrees[one].top)]
 
-    def holders_in(self, volume: int, tops: Collection[int]) -> list[int]:
-        """The sessions with leases in the trees at `tops`. This may read a record for each lease of `holders_near`."""
+    def leaseholders_in(self, volume: int, tops: Collection[int]) -> list[int]:
+        """The sessions with leases in the trees at `tops`. This may read a record for each lease of `leaseholders_near`."""
         region = Region(self._txn, tops)
-        return [one for one in self.holders_near(volume, tops) if not tops or any(map(region.contains, self._held[one]))]
+        return [one for one in self.leaseholders_near(volume, tops) if not tops or any(map(region.contains, self._held[one]))]
 
     def subtrees(self, volume: int) -> dict[int, Subtree]:
-        """The holders that see only a part of a volume, each with its part."""
-        sessions = filter(None, map(self._sessions.get, self.holders(volume)))
+        """The leaseholders that see only a part of a volume, each with its part."""
+        sessions = filter(None, map(self._sessions.get, self.leaseholders(volume)))
         return {one.id: one.permit.subtree for one in sessions if one.permit is not None and not one.permit.subtree.is_whole}
 
     def volumes(self) -> set[int]:
         """The volumes with leases."""
         return set(map(self._volume, self._held))
 
-    def _volume(self, holder: int) -> int:
-        return self._leases[next(iter(self._held[holder]))].volume
+    def _volume(self, leaseholder: int) -> int:
+        return self._leases[next(iter(self._held[leaseholder]))].volume
 
     def is_late(self, session: int) -> bool:
         """Whether the session may send changes that it made under leases which it has lost since."""
@@ -208,7 +209,7 @@ class LeaseTable:
         """For a late session: the inodes that others have changed since its lease ended. The caller adds to the set."""
         return self._late[session].overtaken
 
-    def former_holders(self, ino: int) -> list[int]:
+    def revoked_from(self, ino: int) -> list[int]:
         """The late sessions whose lease on this directory was revoked."""
         return [session for session, late in self._late.items() if ino in late.revoked]
 
@@ -234,7 +235,7 @@ class LeaseTable:
             return False
         if session in self._late or (session, EVERYTHING) in self._recalls:
             return False
-        return not self.former_holders(ino)  # late changes would have to recall the new lease
+        return not self.revoked_from(ino)  # late changes would have to recall the new lease
 
     def bar(self, volume: int, by: int) -> None:
         """Begin (1) or end (-1) a time without new leases in a volume."""
@@ -243,13 +244,13 @@ class LeaseTable:
     def add(self, ino: int, lease: Lease) -> None:
         self._leases[ino] = lease
         self._held.setdefault(lease.session, set()).add(ino)
-        self.room.count_lease(lease.session, lease.scope, 1)
+        self.headroom.count_lease(lease.session, lease.scope, 1)
 
     def drop(self, session: int, directories: Iterable[int]) -> None:
         """End the session's leases on these directories."""
         ended = [ino for ino in set(directories) if self.holds(session, ino)]
         for ino in ended:
-            self.room.count_lease(session, self._leases.pop(ino).scope, -1)
+            self.headroom.count_lease(session, self._leases.pop(ino).scope, -1)
             self._held[session].remove(ino)
         if ended and not self._held[session]:
             del self._held[session]
@@ -259,13 +260,14 @@ class LeaseTable:
     # --- recalling ---
 
     def in_the_way(self, session: int, directories: Iterable[int]) -> list[Wanted]:
-        """What other sessions must return before this one uses the directories. Drops leases that their holders do not know."""
+        """What other sessions must return before this one uses the directories. Drops leases that their leaseholders do not
+        know."""
         wanted, asking = [], self._sessions.get(session)
         for ino in directories:
             lease = self._leases.get(ino)
             if lease is None or lease.session == session or (asking is not None and asking.volume != lease.volume):
                 continue
-            if lease.known:
+            if lease.is_sent:
                 wanted.append((lease.session, ino))
             else:
                 self.drop(lease.session, (ino,))
@@ -298,19 +300,19 @@ class LeaseTable:
         await done
 
     def everything(self, volume: int, tops: Collection[int] = ()) -> list[Wanted]:
-        """All leases of the holders in the trees at `tops`, and those of an earlier leadership."""
-        return [(session, EVERYTHING) for session in (*self.holders_in(volume, tops), *self._awaited.get(volume, ()))]
+        """All leases of the leaseholders in the trees at `tops`, and those of an earlier leadership."""
+        return [(session, EVERYTHING) for session in (*self.leaseholders_in(volume, tops), *self._awaited.get(volume, ()))]
 
     async def reported(self, volume: int = 0, tops: Collection[int] = ()) -> None:
-        """Return when the state has everything that holders had changed before this call. They keep their leases.
+        """Return when the state has everything that leaseholders had changed before this call. They keep their leases.
         `volume` 0: in all volumes."""
-        await self.answered([(session, REPORT) for session in (self.holders_near(volume, tops) if volume else self._held)])
+        await self.answered([(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)])
 
     def _ask(self, key: Wanted, waiting: list[Callable[[], None]]) -> None:
         session, what = key
         self._recalls[key] = _Recall(self._clock(), waiting)
         if what == EVERYTHING:
-            self.drop(session, [ino for ino in self._held.get(session, ()) if not self._leases[ino].known])
+            self.drop(session, [ino for ino in self._held.get(session, ()) if not self._leases[ino].is_sent])
         self.recalled += self.count(session) if what == EVERYTHING else what != REPORT
         self._tell(key)
 
@@ -332,7 +334,7 @@ class LeaseTable:
             self.wait([key])
 
     def returned(self, session: int, answers: Sequence[int]) -> None:
-        """A holder answers recalls, or returns directories of its own accord. The state has all its changes in them."""
+        """A leaseholder answers recalls, or returns directories of its own accord. The state has all its changes in them."""
         if EVERYTHING in answers:
             self.drop_session(session)
         elif REPORT in answers:
@@ -345,7 +347,7 @@ class LeaseTable:
         self._drop_all(session)
 
     def look(self) -> None:
-        """Revoke what holders have not returned in time. Call this many times per lease period."""
+        """Revoke what leaseholders have not returned in time. Call this many times per lease period."""
         now_s = self._clock()
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])

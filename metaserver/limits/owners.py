@@ -48,11 +48,11 @@ def leaves_reserve(own: int, free: int, reserve: int) -> bool:
     return free > reserve or not own or own * _FREE_PER_OWN < free
 
 
-def excess(holders: Iterable[tuple[Owner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:
-    """Once the holders together reach the limit: those of each token that has its fair part or more, and that part."""
+def excess(items: Iterable[tuple[Owner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:
+    """Once the items together reach the limit: those of each token that has its fair part or more, and that part."""
     places: dict[bytes, dict[str, list[_T]]] = {}
-    for (place, label), holder in holders:
-        places.setdefault(place, {}).setdefault(label, []).append(holder)
+    for (place, label), item in items:
+        places.setdefault(place, {}).setdefault(label, []).append(item)
     sizes = [[(own, sum(map(size, own))) for own in labels.values()] for labels in places.values()]
     of_place = _fair_part([sum(used for _, used in tokens) for tokens in sizes], limit)
     for tokens in sizes:
@@ -69,9 +69,9 @@ def _fair_part(sizes: list[int], limit: float) -> float:
     return math.inf
 
 
-def largest(holders: Iterable[_T], size: Callable[[_T], int], limit: float) -> Iterator[_T]:
-    """The largest holders, until the others together are within the limit."""
-    sizes = {one: size(one) for one in holders}
+def largest(items: Iterable[_T], size: Callable[[_T], int], limit: float) -> Iterator[_T]:
+    """The largest items, until the others together are within the limit."""
+    sizes = {one: size(one) for one in items}
     total = sum(sizes.values())
     for one in sorted(sizes, key=sizes.__getitem__, reverse=True):
         if total <= limit:

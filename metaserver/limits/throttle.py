@@ -27,7 +27,7 @@ CHANGES_FIRST: Final = 8
 
 
 @dataclass(slots=True, eq=False)
-class Conduct:
+class Throttle:
     """Times are by the leader's monotonic clock."""
 
     streams: int = 0

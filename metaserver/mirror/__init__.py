@@ -1,1 +1,1 @@
-"""Mirrors: a cluster that follows another one, forwards changes to it, and can take over from it."""
+"""Mirrors: a cluster that follows another one, forwards changes to it, and can replace it."""

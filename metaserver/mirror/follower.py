@@ -56,10 +56,10 @@ class _Halted(Exception):
 
 
 class _Replaced(Exception):
-    """Another cluster has taken over from the source or is about to."""
+    """Another cluster has replaced the source or is about to."""
 
     def __init__(self, fence: Fence) -> None:
-        super().__init__(f"cluster {fence.cluster} at {fence.source} has taken over from the source: follow that one")
+        super().__init__(f"cluster {fence.cluster} at {fence.source} has replaced the source: follow that one")
         self.fence = fence
 
 
@@ -78,7 +78,7 @@ class Follower:
     """Follows the source. `run` lasts until cancelled."""
 
     def __init__(self, resources: ServerResources, turn: Callable[[asyncio.Lock, Fence], Awaitable[bool]]) -> None:
-        """`turn` makes this cluster follow the one that has taken over from the source, and raises FsError if that is
+        """`turn` makes this cluster follow the one that has replaced the source, and raises FsError if that is
         impossible. It returns False if this cluster is the successor."""
         self._txn = resources.store
         self._pressure = resources.pressure
@@ -140,13 +140,13 @@ class Follower:
         next attempt."""
         try:
             if not await self._turn(self.proposing, fence):
-                self._trouble("the source accepts no writes, because this mirror is taking over; promote the mirror")
+                self._trouble("the source accepts no writes, because this mirror is being promoted; finish the promotion")
         except FsError as error:
             needs_copy = error.errno == errno.ESTALE
-            self._trouble(f"{fence.source} has taken over and cannot be followed: {error}", needs_copy=needs_copy)
+            self._trouble(f"{fence.source} has been promoted and cannot be followed: {error}", needs_copy=needs_copy)
             return _HOPELESS_AGAIN_S
         except (CallFailed, ReplicationError, Damaged) as error:
-            self._trouble(f"{fence.source} has taken over from the source, and cannot be followed yet: {error}")
+            self._trouble(f"{fence.source} has replaced the source, and cannot be followed yet: {error}")
         return _AGAIN_S
 
     def _trouble(self, reason: str, *, needs_copy: bool = False) -> None:

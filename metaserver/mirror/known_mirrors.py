@@ -39,7 +39,7 @@ class _Heard(NamedTuple):
     through: str
 
 
-class Known(NamedTuple):
+class MirrorProgress(NamedTuple):
     """A mirror. `silent_s`: seconds since its last report; None: no report in this leadership. `through`: the address of the
     mirror from which it gets its records; empty if it gets them from here or has not reported yet."""
 
@@ -109,20 +109,20 @@ class Mirrors:
         self._heard.pop(cluster, None)
         self._noted.pop(cluster, None)
 
-    def known(self) -> Iterator[Known]:
+    def progress(self) -> Iterator[MirrorProgress]:
         """Every mirror with its latest known position."""
         for claim in claims.all_claims(self._txn):
             heard = self._heard.get(claim.cluster)
             lapsed = claim.cluster in self._lapsed
             if heard is None:
-                yield Known(claim.cluster, claim.source, claim.index, claim.now_ns - 1, None, lapsed)
+                yield MirrorProgress(claim.cluster, claim.source, claim.index, claim.now_ns - 1, None, lapsed)
             else:
                 silent_s = self._clock() - heard.at_s
-                yield Known(claim.cluster, claim.source, heard.index, heard.has_ns, silent_s, lapsed, heard.through)
+                yield MirrorProgress(claim.cluster, claim.source, heard.index, heard.has_ns, silent_s, lapsed, heard.through)
 
     def needed_ns(self) -> int | None:
         """The latest log timestamp up to which slices queued for deletion may be deleted; None: no limit."""
-        return min((one.has_ns for one in self.known() if not one.lapsed), default=None)
+        return min((one.has_ns for one in self.progress() if not one.lapsed), default=None)
 
     @property
     def lapsed(self) -> list[str]:
@@ -132,7 +132,7 @@ class Mirrors:
     def look(self) -> None:
         """Update which claims have lapsed."""
         newest_ns, now_s = machine.last_time(self._txn), self._clock()
-        late = {one.cluster: one for one in self.known() if newest_ns - one.has_ns > self._retention_ns}
+        late = {one.cluster: one for one in self.progress() if newest_ns - one.has_ns > self._retention_ns}
         self._late_since = {cluster: self._late_since.get(cluster, now_s) for cluster in late}
         lapsed = {cluster for cluster, since_s in self._late_since.items() if now_s - since_s >= self._grace_s}
         for cluster in lapsed - self._lapsed:

@@ -1,4 +1,4 @@
-"""Lets a mirror follow the cluster that has taken over from its source.
+"""Lets a mirror follow the cluster that has replaced its source.
 
 The new owner's changelog holds the source's records that it applied while it was a mirror, followed by its promotion. A mirror
 that is behind fetches the missing records from there and applies the promotion as well. It then has the state that the new
@@ -39,7 +39,7 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
         async with aclosing(OtherCluster(source, resources.config.tls)) as other:
             owner = await other.call("Standing", changelog_pb2.StandingRequest(cluster=at.cluster))
         if not owner.epoch:
-            raise FsError(errno.EINVAL, f"the cluster at {source} has not taken over from {at.source}, which this one mirrors")
+            raise FsError(errno.EINVAL, f"the cluster at {source} has not replaced {at.source}, which this one mirrors")
         if at.index > owner.index:
             text = f"this mirror has records up to source index {at.index}, but the new owner started from {owner.index}"
             raise FsError(errno.ESTALE, f"{text}: {ANEW}")

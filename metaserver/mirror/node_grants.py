@@ -25,14 +25,14 @@ async def add_own(resources: ServerResources, writes: Writes) -> None:
                 await writes.call(ops.AddGrant(grants.encode(Grant(NODE + name, Role.MIRROR))))
 
 
-def may_take_over(policy: Policy, claim: Claim) -> bool:
+def may_be_promoted(policy: Policy, claim: Claim) -> bool:
     """Whether the source believes this mirror if it says that it was promoted. Without TLS, a claim names no node."""
     held = policy.grants_of_name(claim.node)
     return not claim.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)
 
 
 def require_may_report(resources: ServerResources, cluster: str, node: str) -> None:
-    """Raise Denied if a read-only mirror would replace the claim of one that may take over."""
+    """Raise Denied if a read-only mirror would replace the claim of one that may be promoted."""
 
     def has(name: str, *roles: Role) -> bool:
         return any(one.role in roles and one.mode is Mode.READ_WRITE for one in resources.policy.grants_of_name(name))

@@ -1,4 +1,4 @@
-"""Takeover: how a promoted mirror replaces its source, and how the old source is fenced.
+"""Promotion: how a mirror replaces its source, and how the old source is fenced.
 
 - Before a source with mirrors begins to serve, it asks them whether one has been promoted. So a source that was away is fenced
   before it accepts a write, if any mirror can be reached. It does not wait for unreachable ones.
@@ -21,7 +21,7 @@ from keelfs.core.cluster import claims, succession
 from keelfs.core.cluster.succession import Handover
 from keelfs.core.entry import Result
 from keelfs.core.errors import FsError
-from keelfs.metaserver.mirror.node_grants import may_take_over
+from keelfs.metaserver.mirror.node_grants import may_be_promoted
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
@@ -39,9 +39,9 @@ _REFUSED_S: Final = 60.0
 
 
 async def successor(resources: ServerResources) -> Any:
-    """The StandingReply of a mirror that has taken over from this cluster. None if no mirror that answers in time has."""
+    """The StandingReply of a mirror that has replaced this cluster. None if no mirror that answers in time has."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
-    trusted = [claim for claim in claims.all_claims(resources.store) if may_take_over(resources.policy, claim)]
+    trusted = [claim for claim in claims.all_claims(resources.store) if may_be_promoted(resources.policy, claim)]
     others = [(OtherCluster(claim.source, resources.config.tls), claim.source) for claim in trusted]
     asked = [
         asyncio.create_task(other.at(node, "Standing", request, ASK_S))
@@ -60,7 +60,7 @@ async def successor(resources: ServerResources) -> Any:
                     found = reply
                     break
     except TimeoutError:
-        _log.warning("not every mirror could be asked whether it has taken over", seconds=ASK_S)
+        _log.warning("not every mirror could be asked whether it has been promoted", seconds=ASK_S)
     finally:
         await cancel_all(asked)
         for other, _ in others:
@@ -79,12 +79,12 @@ async def fence(resources: ServerResources, owner: Any) -> Result:
     if result.errno:
         raise FsError(result.errno, result.detail)
     if result.count:
-        _log.warning("another cluster has taken over: this one accepts no writes", owner=owner.cluster, at=owner.source)
+        _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.source)
     return result
 
 
-async def see_who_owns(resources: ServerResources) -> None:
-    """Fence this cluster if a mirror has taken over meanwhile. Raises ReplicationError."""
+async def fence_if_replaced(resources: ServerResources) -> None:
+    """Fence this cluster if a mirror has been promoted meanwhile. Raises ReplicationError."""
     owner = await successor(resources)
     if owner is None:
         return
@@ -92,12 +92,14 @@ async def see_who_owns(resources: ServerResources) -> None:
         await fence(resources, owner)
     except FsError as error:
         _log.error(
-            "a mirror claims to have taken over, and could not be recognized as the owner", mirror=owner.cluster, why=str(error)
+            "a mirror claims to have been promoted, and could not be recognized as the owner",
+            mirror=owner.cluster,
+            why=str(error),
         )
 
 
 def standing(resources: ServerResources, turn: Handover) -> changelog_pb2.StandingReply:
-    """How this cluster describes itself to the one that it has taken over from."""
+    """How this cluster describes itself to the one that it has replaced."""
     return changelog_pb2.StandingReply(
         epoch=turn.epoch,
         cluster=resources.cluster_id(),
@@ -153,7 +155,7 @@ class Predecessor:
                     await other.call("Replace", request)
                     _log.info("the replaced cluster accepts no writes now", cluster=turn.cluster, at=turn.source)
                 except CallFailed as error:
-                    if error.reason != "is-mirror":  # otherwise it never took over, or follows another cluster by now
+                    if error.reason != "is-mirror":  # otherwise it was never promoted, or follows another cluster by now
                         self._note(str(error))
                         await asyncio.sleep(_REFUSED_S if error.reason in ("refused", "other-cluster") else TELL_S)
                         continue

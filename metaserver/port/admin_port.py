@@ -32,7 +32,6 @@ from keelfs.base.tasks import cancel_all
 from keelfs.metaserver.access.caller import Caller, of_connection
 from keelfs.metaserver.admin.call import Connection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
-from keelfs.metaserver.port.foreign_protocols import http1
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
 from keelfs.raft.consensus.notices import Notices
@@ -42,6 +41,7 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
+_HTTP1_METHODS: Final = (b"GET ", b"HEAD ", b"POST ", b"PUT ", b"OPTIONS ")
 CALLS_MAX: Final = 4096  # under way at a time
 #: Of one name's requests that have not fully arrived. Each counts as 64 KiB and its data, so it cannot take all calls either.
 UNFINISHED_BYTES_MAX: Final = 16 << 20
@@ -230,7 +230,7 @@ class _Client(_Side):
 
     def _choose(self, first: bytes) -> None:
         """Decide between the dashboard and gRPC."""
-        self._is_browser = http1(first) is not None
+        self._is_browser = first.startswith(_HTTP1_METHODS)
         if self._is_browser:  # the dashboard reads the client's address from the name
             name = f"{self._name} {self._caller.address}"
             self._reaching = self._loop.create_task(self._reach(name, self._port.dashboard_path))

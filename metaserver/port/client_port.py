@@ -4,14 +4,14 @@
     Stream.wake -> (once per loop iteration) _flush -> transport
 
 Rules
- - Reading pauses while the session streams are busy (`room`), and writing while the client does not read. All buffers are
-   bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
+ - Reading pauses while the session streams are busy (`wait_for_capacity`), and writing while the client does not read. All
+   buffers are bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
  - The transport gets answers in small pieces. TLS never shrinks its buffers, and they could not be freed or counted.
  - A connection stays with the SessionStreams that accepted it, even if this node loses the leadership.
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory.
- - Every client is told why its connection ends: in a last frame with `end`, or, if it speaks another protocol, in a form that
-   its program shows to people. With TLS, a node that does not lead answers only REDIRECTS_PER_S clients a second.
+ - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that does not lead answers only
+   REDIRECTS_PER_S clients a second.
  - A connection that does not read its last bytes is cut after LINGER_S.
 """
 
@@ -26,7 +26,6 @@ from typing import Final, cast
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access import caller
-from keelfs.metaserver.port import foreign_protocols
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import GONE, Ending, broken
@@ -40,6 +39,8 @@ from keelfs.raft.consensus.notices import Notices
 
 _log = get_logger(__name__)
 
+_TLS_HANDSHAKE: Final = b"\x16\x03"
+_WRONG_PORT: Final = "this is the port for clients of a KeelFS metadata server; gRPC is served on its administration port"
 _WRITE_HIGH_BYTES: Final = 64 << 10
 _PIECE_BYTES: Final = 64 << 10
 _ATTACH_BYTES: Final = 32 << 10  # of whole frames, which an opening may always have
@@ -112,7 +113,6 @@ class _Connection(asyncio.Protocol):
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
         self._transport: asyncio.Transport  # since `connection_made`
         self._caller: caller.Caller  # the same
-        self._http2: foreign_protocols.Http2 | None = None  # the client speaks gRPC
         self._streams: SessionStreams | None = None  # that has accepted the client
         self._session: LiveSession | None = None
         self._stream: Stream | None = None
@@ -137,9 +137,6 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._ended or (self._stream is not None and self._stream.ending is not None):
-            return
-        if self._http2 is not None:
-            self._talk_http2(data)
             return
         try:
             frames = self._deframer.feed(data)
@@ -249,8 +246,8 @@ class _Connection(asyncio.Protocol):
         self._flush()
         self._take_held()
 
-    async def _until_room(self, streams: SessionStreams, stream: Stream) -> None:
-        await streams.room(stream)
+    async def _until_ready(self, streams: SessionStreams, stream: Stream) -> None:
+        await streams.wait_for_capacity(stream)
         self._waiting = None
         self._take_held()
 
@@ -267,7 +264,7 @@ class _Connection(asyncio.Protocol):
                 self._transport.write(PING)
             streams.take(session, stream, frame)
             if streams.busy(stream):
-                self._wait(self._until_room(streams, stream))
+                self._wait(self._until_ready(streams, stream))
                 break
         else:
             self._transport.resume_reading()
@@ -334,27 +331,14 @@ class _Connection(asyncio.Protocol):
         self._close(greeting + framed(meta_pb2.ServerFrame(end=end).SerializeToString()))
 
     def _refuse_stranger(self, received: bytes) -> None:
-        """Answer a client that speaks another protocol, in that protocol, so that its user sees what is wrong."""
+        """Disconnect a client that speaks another protocol."""
         self._refusals.note(
             "not a KeelFS client", "other-protocol", peer=self._opening.peer, first=received[: len(MAGIC)].hex()
         )
-        if foreign_protocols.Http2.begins(received):
-            self._http2 = foreign_protocols.Http2()
-            self._talk_http2(received)
-        elif (answer := foreign_protocols.http1(received)) is not None:
-            self._close(answer)
-        elif received.startswith(foreign_protocols.TLS_HANDSHAKE):
+        if received.startswith(_TLS_HANDSHAKE):
             self._close(b"")  # a TLS client reports "wrong version number" for any other answer
         else:
-            self._end(broken(foreign_protocols.HELLO))
-
-    def _talk_http2(self, data: bytes) -> None:
-        assert self._http2 is not None
-        answer, over = self._http2.feed(data)
-        if over:
-            self._close(answer)
-        else:
-            self._transport.write(answer)
+            self._end(broken(_WRONG_PORT))
 
     def _too_slow(self) -> None:
         self._end(Ending(End.UNAVAILABLE, "failed", f"nothing was asked for within {self._opening.limits.opening_s:g} s"))

@@ -26,10 +26,6 @@ from keelfs.protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 _Logged = tuple[ops.Item, bytes | None, *tuple[object, ...]]
 
 _REGULAR: Final = 8
-_new: Final = tuple.__new__  # takes a third of the time of the types' own constructors; a dump has millions of nodes
-
-#: Defaults of the fields that a typical file does not use.
-_PLAIN: Final = tuple(LoadedNode._field_defaults.values())[2:]
 
 
 # --- what the service does: reading ---------------------------------------------------------------------------------
@@ -88,7 +84,7 @@ def _limits(m: dump_pb2.Limits, there: bool) -> Limits | None:
 
 def _loaded_chunk(m: dump_pb2.Chunk) -> LoadedChunk:
     digests = tuple([(one.slice, one.digests) for one in m.digests])
-    return _new(LoadedChunk, (m.index, m.extents, tuple(m.again), digests))
+    return LoadedChunk(m.index, m.extents, tuple(m.again), digests)
 
 
 def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
@@ -97,7 +93,7 @@ def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
     atime_ns, mtime_ns = wide_times.join(m.atime_s, m.atime_ns), wide_times.join(m.mtime_s, m.mtime_ns)
     common = (m.parent, m.name, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, m.btime_ns, chunks, inline)
     if m.mode >> 12 == _REGULAR and not (m.flags or m.acl or m.xattrs or m.removed_from):
-        return _new(LoadedNode, common + _PLAIN)
+        return LoadedNode(*common)
     attributes = tuple([(one.name, one.value) for one in m.xattrs])
     limits = _limits(m.limits, m.HasField("limits"))
     rare = (m.flags, m.rdev, m.target, attributes, m.acl, m.default_acl, m.link, m.more, limits, m.removed_from, m.trash_days)
@@ -291,7 +287,7 @@ def _decode_item(item: raft_pb2.Item) -> ops.Item:
     kind = item.WhichOneof("op")
     if kind == "client":
         op, at_ns, after = wire.decode_change(item.client)
-        return _new(ops.Item, (item.session, item.seq, item.acked_seq, op, at_ns, item.identity, after))
+        return ops.Item(item.session, item.seq, item.acked_seq, op, at_ns, item.identity, after)
     own = SERVICE_OPS.get(kind) if kind else None
     if kind is None or own is None:
         raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")

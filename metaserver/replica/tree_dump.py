@@ -90,10 +90,10 @@ class _Step(NamedTuple):
 
 
 def _tour(
-    txn: ReadTxn, top: int, number: int, following: int, known: MutableMapping[int, int], without: int = 0
+    txn: ReadTxn, top: int, number: int, following: int, numbers: MutableMapping[int, int], without: int = 0
 ) -> Iterator[_Step]:
-    """Every entry below the directory `top`, which has `number`. New inodes are numbered from `following`. `known`: files with
-    several names. `without`: a directory in `top` to leave out."""
+    """Every entry below the directory `top`, which has `number`. New inodes are numbered from `following`. `numbers`: files
+    with several names. `without`: a directory in `top` to leave out."""
     trail = [_Directory(number, False, txn.scan(keys.listings(top)))]
     while trail:
         parent = trail[-1]
@@ -103,11 +103,11 @@ def _tour(
                 continue
             inode = load_known(txn, ino)
             if kind != _DIR and inode.nlink > 1:
-                earlier = known.get(ino)
+                earlier = numbers.get(ino)
                 if earlier is not None:
                     yield _Step(parent, name, inode, earlier, False)
                     continue
-                known[ino] = following
+                numbers[ino] = following
             yield _Step(parent, name, inode, following, True)
             following += 1
             if kind == _DIR:
@@ -124,7 +124,7 @@ class TreeWalk:
     def __init__(self, txn: ReadTxn, root: Inode) -> None:
         self._txn = txn
         self._root = root
-        self._known: dict[int, int] = {}  # inodes with several names -> their numbers
+        self._numbers: dict[int, int] = {}  # inodes with several names -> their numbers
         self._shares = next(iter(txn.scan(keys.SLICE_REFS)), None) is not None
         self._has_digests = next(iter(txn.scan(keys.DIGESTS)), None) is not None
         self._shared: set[int] = set()  # slices with several owners that were dumped already
@@ -174,18 +174,18 @@ class TreeWalk:
         if kept is not None:
             self._origins = dict.fromkeys(trash.origins(self._txn, kept.ino), 0) | {root.ino: 1}
         yield from self._node(root, 0, b"")
-        yield from self._below(_tour(self._txn, root.ino, 0, self.end.nodes, self._known, 0 if kept is None else kept.ino))
+        yield from self._below(_tour(self._txn, root.ino, 0, self.end.nodes, self._numbers, 0 if kept is None else kept.ino))
         if kept is None:
             return
         number = self.end.nodes
-        for step in _tour(self._txn, kept.ino, number, number + 1, ChainMap({}, self._known)):
+        for step in _tour(self._txn, kept.ino, number, number + 1, ChainMap({}, self._numbers)):
             if step.inode.ino in self._origins:
                 self._origins[step.inode.ino] = 1 + step.number
         self.end.names += 1
         for node in self._node(load_known(self._txn, kept.ino), 0, trash.NAME):
             node.trash_days = kept.days
             yield node
-        yield from self._below(_tour(self._txn, kept.ino, number, number + 1, self._known))
+        yield from self._below(_tour(self._txn, kept.ino, number, number + 1, self._numbers))
 
     def _below(self, tour: Iterator[_Step]) -> Iterator[Node]:
         for parent, name, inode, number, is_new in tour:

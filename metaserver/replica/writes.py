@@ -201,7 +201,7 @@ class Writes:
             return
         if type(item.op) is ops.LeaseIds and item.op.kind == ops.LEASE_SLICES:
             self._restart.skip(lambda skip, answered: self.submit(skip, None, answered, volume))
-        self._queue.append(tuple.__new__(_Waiting, (item, request, done, volume)))  # half the time of _Waiting(...)
+        self._queue.append(_Waiting(item, request, done, volume))
         self._schedule()
 
     async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
@@ -233,7 +233,7 @@ class Writes:
         """Whether the queue is too long to accept more operations."""
         return len(self._queue) >= self._queue_items
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait until the queue is short enough to take more."""
         while self.full:
             await self._answered.wait()

@@ -87,7 +87,7 @@ class Attachments:
             return await self._admit(attach, caller)
         except Denied as refusal:
             self.permits.policy.note_refusal(
-                refusal.holder if isinstance(refusal, DeniedToken) else caller, "attach", str(refusal)
+                refusal.bearer if isinstance(refusal, DeniedToken) else caller, "attach", str(refusal)
             )
             raise AttachRefused(denied(refusal)) from refusal
         except AttachRefused as refused:

@@ -62,7 +62,7 @@ def _return_heard(stream: Stream, request_id: int) -> None:
     stream.wake()
 
 
-class Owner(Protocol):
+class StreamControl(Protocol):
     """The part of SessionStreams that ends sessions and streams."""
 
     def fence(self, number: int, why: str) -> None: ...
@@ -80,7 +80,7 @@ class Requests:
         locks: LockCounts,
         acknowledgements: Acknowledgements,
         policy: Policy,
-        owner: Owner,
+        streams: StreamControl,
     ) -> None:
         self._txn = queries.txn
         self._queries = queries
@@ -93,7 +93,7 @@ class Requests:
         self._locks = locks
         self._acknowledgements = acknowledgements
         self._policy = policy
-        self._owner = owner
+        self._streams = streams
 
     def carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False) -> None:
         """Call this within a turn of the stream's lane. `reported`: see Admission.defers."""
@@ -108,20 +108,20 @@ class Requests:
                 WATCHDOG.request = None
         except Stalled as stall:
             WATCHDOG.request = None  # it may have interrupted the line above
-            self._owner.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
+            self._streams.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
 
     def _carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool) -> None:
         changes, queries, barrier = wire.CHANGES, self._queries, stream.barrier
         waiting: Reads = []
         may_wait = self._admission.concerns(stream)
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
-        share, conduct, waiting_bytes = lane.share, lane.conduct, 0
+        share, throttle, waiting_bytes = lane.share, lane.throttle, 0
         for request, sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
-            is_tight = is_change and (share.writes >= share.allowance.writes or conduct.changes >= conduct.changes_max)
+            is_tight = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
             if clock() > lane.ends_s or (is_tight and not lane.may_write):
                 rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported=reported)
                 lane.interrupt(rest, writes=is_change)
@@ -210,8 +210,8 @@ class Requests:
             if not seq:
                 raise FsError(errno.EINVAL, f"{kind} without seq")
             op = wire.accept(request, kind)
-            item = tuple.__new__(Item, (session.id, seq, acked_seq, op, request.at_ns, "", request.after))  # twice as fast
-            self._require_room(stream, item)
+            item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after)
+            self._require_within_limits(stream, item)
             if stream.guard is not None:
                 self._begin_growth(session, stream.guard.subtree, request, kind)
         except FsError as error:
@@ -226,11 +226,11 @@ class Requests:
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
         share.writes += weight
-        stream.lane.conduct.changes += weight > 0
+        stream.lane.throttle.changes += weight > 0
         share.debt_s += weight * UNIT_S
         done = partial(self._answer_change, stream, request.id, item, weight)
-        if type(op) is CommitSlices and (room := request.commit_slices.room):
-            self._reservations.leaves_with(session.id, request.seq, request.commit_slices.pool, room)
+        if type(op) is CommitSlices and (reserved := request.commit_slices.room):
+            self._reservations.leaves_with(session.id, request.seq, request.commit_slices.pool, reserved)
             done = partial(self._answer_commit, item, done)
         stream.in_flight += 1
         if type(op) is Clone:
@@ -239,14 +239,14 @@ class Requests:
             self._writes.submit(item, raw, done, session.volume)
 
     def _begin_growth(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
-        """Raise FsError if the change takes room that is not its own, unless it was done already."""
+        """Raise FsError if the change takes quota that is reserved for others, unless it was done already."""
         try:
             self._admission.growth.begin(session, subtree, request, kind)
         except FsError:
             if not self._writes.is_again(session.id, request.seq):
                 raise
 
-    def _require_room(self, stream: Stream, item: Item) -> None:
+    def _require_within_limits(self, stream: Stream, item: Item) -> None:
         """Raise FsError when the session has reached its limit of open files, locks, numbers or undeleted slices, unless the
         operation was done already."""
         op, refusal = item.op, None
@@ -267,7 +267,7 @@ class Requests:
 
     def _read(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
         if error is not None and not isinstance(error, SourceAway):
-            stream.end(self._owner.ending_of(error))
+            stream.end(self._streams.ending_of(error))
             return
         may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(waiting)
@@ -300,14 +300,14 @@ class Requests:
         share = stream.lane.share
         share.writes -= weight
         if weight:
-            stream.lane.conduct.answered()
+            stream.lane.throttle.answered()
         if share.waiting:
             share.wake()
         if stream.guard is not None:
             self._admission.growth.end(item.session, stream.volume, item.seq, answered=isinstance(outcome, Result))
         if not isinstance(outcome, Result):
             stream.in_flight -= 1
-            stream.end(self._owner.ending_of(outcome))
+            stream.end(self._streams.ending_of(outcome))
             return
         self._admission.end(item.session, item.seq, outcome)
         if outcome.errno == errno.ESTALE and stream.ending is not None:

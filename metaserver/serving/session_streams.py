@@ -305,14 +305,14 @@ class SessionStreams:
             stream.end(FAILED)
 
     def busy(self, stream: Stream) -> bool:
-        """Whether `room` would wait: the caller should not take the next frame yet."""
+        """Whether `wait_for_capacity` would wait: the caller should not take the next frame yet."""
         return self._writes.full or stream.full(self._in_flight_max) or stream.lane.is_full or self._pressure.overloaded
 
-    async def room(self, stream: Stream) -> None:
+    async def wait_for_capacity(self, stream: Stream) -> None:
         """Return when there is room for more requests or the stream ends."""
         try:
-            await self._writes.room()
-            await stream.lane.room()
+            await self._writes.wait_for_capacity()
+            await stream.lane.wait_for_capacity()
             await stream.pause(self._in_flight_max)
             if self._pressure.overloaded:
                 with contextlib.suppress(StoreFull):  # operations that free space are still accepted, and must not wait
@@ -412,12 +412,12 @@ class SessionStreams:
     ) -> Stream:
         """Make the stream, and decide what its client may cache."""
         barrier = forwarded if forwarded is not None and forwarded.strong else self._attachments.barrier
-        conduct = self._budgets.conduct_of(permit.caller, session.id)
+        throttle = self._budgets.throttle_of(permit.caller, session.id)
         stream = Stream(
             session.volume,
             session.id,
             self._budgets.of(permit.caller),
-            conduct,
+            throttle,
             in_flight_max=self._in_flight_max,
             on_error=self._fail,
             guard=self._permits.guard(permit, session.id),
@@ -426,7 +426,7 @@ class SessionStreams:
             position=self._resources.position if attach.relayed else None,
         )
         wants_cache = attach.acknowledges and not attach.relayed
-        stream.is_uncached = wants_cache and conduct.uncached_until_s > self._clock()
+        stream.is_uncached = wants_cache and throttle.uncached_until_s > self._clock()
         stream.acknowledges = wants_cache and not stream.is_uncached
         stream.leases = attach.leases and wants_cache and forwarded is None
         # A mirror's changes wait for no mount. With a list of users, only the server can check an open.

@@ -26,7 +26,7 @@ SLOW_S: Final = 0.5
 
 
 @dataclass(eq=False, slots=True)
-class _Change:
+class _Unacknowledged:
     """An applied change, by session and seq, whose invalidations are not all acknowledged. `answers` are added once its result
     is known."""
 
@@ -52,8 +52,8 @@ class Acknowledgements:
         self._looked_s = clock()
         self._clock = clock
         self._too_slow = too_slow
-        self._changes: dict[tuple[int, int], _Change] = {}
-        self._waiting: dict[Stream, deque[tuple[int, float, _Change]]] = {}  # notice, deadline, change; oldest first
+        self._changes: dict[tuple[int, int], _Unacknowledged] = {}
+        self._waiting: dict[Stream, deque[tuple[int, float, _Unacknowledged]]] = {}  # notice, deadline, change; oldest first
 
     @property
     def unfinished(self) -> int:
@@ -66,7 +66,7 @@ class Acknowledgements:
         waiting = [one for one in streams if one.acknowledges and one.session != session and one.lease_ends_s > now_s]
         if not waiting or not seq:
             return
-        change = self._changes[session, seq] = _Change((session, seq), len(waiting), now_s)
+        change = self._changes[session, seq] = _Unacknowledged((session, seq), len(waiting), now_s)
         for stream in waiting:
             self._waiting.setdefault(stream, deque()).append((stream.next_notice, stream.lease_ends_s, change))
 
@@ -127,7 +127,7 @@ class Acknowledgements:
                 del self._waiting[stream]
         return min([_LOOK_S, *(waiting[0][1] - now_s for waiting in self._waiting.values())])
 
-    def _finish(self, change: _Change) -> None:
+    def _finish(self, change: _Unacknowledged) -> None:
         """One more stream does not show the old state. After the last one, answer the change if its result is known."""
         change.missing -= 1
         if change.missing:

@@ -18,7 +18,7 @@ from keelfs.base.log import get_logger
 from keelfs.core.entry import Item
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, owner_of
-from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Conduct
+from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Throttle
 from keelfs.metaserver.session import open_files
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHED
@@ -51,7 +51,7 @@ class Budgets:
     interest: CacheInterest
     _by_name: dict[str, Budget] = field(default_factory=dict)
     _parts: dict[tuple[Budget, Owner], Budget] = field(default_factory=dict)  # a directory's has no label
-    _conducts: dict[Hashable, Conduct] = field(default_factory=dict)
+    _throttles: dict[Hashable, Throttle] = field(default_factory=dict)
     _connected: set[Budget] = field(default_factory=set)  # of identities
     _places: set[Budget] = field(default_factory=set)  # with streams: those of directories, and of certificates
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
@@ -70,10 +70,10 @@ class Budgets:
         own = self._named(caller.name, caller)
         return self._named(f"{caller.name}/", caller) if own.is_admin and caller.limit is not None else own
 
-    def conduct_of(self, caller: Caller, session: int) -> Conduct:
+    def throttle_of(self, caller: Caller, session: int) -> Throttle:
         client = session if caller.insecure else (caller.name, owner_of(caller), caller.address)
         first_max = math.inf if caller.insecure else CHANGES_FIRST
-        return self._conducts.setdefault(client, Conduct(changes_max=first_max, first_max=first_max))
+        return self._throttles.setdefault(client, Throttle(changes_max=first_max, first_max=first_max))
 
     def set_admin(self, caller: Caller, is_admin: bool) -> None:
         """Note whether the caller's name has the role admin."""
@@ -85,7 +85,7 @@ class Budgets:
         return self._by_name[name]
 
     def join(self, budget: Budget, stream: Stream) -> None:
-        stream.lane.conduct.streams += 1
+        stream.lane.throttle.streams += 1
         for one in budget.levels:
             one.streams.add(stream)
         if (place := budget.levels[:2][-1]) not in self._places:
@@ -101,7 +101,7 @@ class Budgets:
         now_s = self.clock()
         while self._ended and self._ended[0][0] <= now_s:
             _, stream = self._ended.popleft()
-            stream.lane.conduct.streams -= 1
+            stream.lane.throttle.streams -= 1
             for one in stream.budget.levels:
                 one.streams.discard(stream)
                 if not one.streams:
@@ -110,8 +110,8 @@ class Budgets:
         for key, part in tuple(self._parts.items()):
             if not part.streams and not part.attaching and part.numbers_until_s < now_s - NUMBERS_CREDIT_S:
                 del self._parts[key]
-        for client in [client for client, conduct in self._conducts.items() if not conduct.review(now_s)]:
-            del self._conducts[client]
+        for client in [client for client, throttle in self._throttles.items() if not throttle.review(now_s)]:
+            del self._throttles[client]
         self._set_allowances()
 
     def _set_allowances(self) -> None:
@@ -119,37 +119,37 @@ class Budgets:
             if one.share.allowance is not UNLIMITED:
                 one.share.allowance = ALONE if len(self._places) == 1 else SHARED
 
-    # --- conduct ---
+    # --- throttling ---
 
     def delayed(self, streams: list[Stream], seconds: float) -> None:
         """Changes of others have waited so long for these streams. A client that loses the right to cache must attach again:
         with these streams, and if it goes on with others, with all."""
-        by_client: dict[Conduct, list[Stream]] = {}
+        by_client: dict[Throttle, list[Stream]] = {}
         for stream in streams:
-            by_client.setdefault(stream.lane.conduct, []).append(stream)
-        for conduct, own in by_client.items():
+            by_client.setdefault(stream.lane.throttle, []).append(stream)
+        for throttle, own in by_client.items():
             session, now_s = self.sessions.get(own[0].session), self.clock()
-            could_cache = conduct.uncached_until_s <= now_s
-            delay_s = conduct.delayed(seconds * LEASE_S / (session.lease_s if session is not None else LEASE_S), now_s)
+            could_cache = throttle.uncached_until_s <= now_s
+            delay_s = throttle.delayed(seconds * LEASE_S / (session.lease_s if session is not None else LEASE_S), now_s)
             if delay_s <= DELAY_MAX_S:
                 continue
             if could_cache:
                 who = {"identity": session.identity, "client": session.client} if session is not None else {}
                 _log.warning("a client acknowledges too slowly, and may not cache for a while", session=own[0].session, **who)
             for stream in own if delay_s <= 2 * DELAY_MAX_S else own[0].budget.streams:
-                if stream.acknowledges and stream.lane.conduct is conduct:
+                if stream.acknowledges and stream.lane.throttle is throttle:
                     stream.end(UNCACHED)
 
     def applied(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
         """Changes of an entry were costly: their CPU seconds, by position."""
-        clients: dict[Conduct, tuple[int, float]] = {}
+        clients: dict[Throttle, tuple[int, float]] = {}
         for at, seconds in costs.items():
             if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
-                conduct = self.conduct_of(session.permit.caller, session.id)
-                count, before_s = clients.get(conduct, (0, 0.0))
-                clients[conduct] = count + 1, before_s + seconds
-        for conduct, (count, seconds) in clients.items():
-            conduct.applied(count, seconds, self.clock())
+                throttle = self.throttle_of(session.permit.caller, session.id)
+                count, before_s = clients.get(throttle, (0, 0.0))
+                clients[throttle] = count + 1, before_s + seconds
+        for throttle, (count, seconds) in clients.items():
+            throttle.applied(count, seconds, self.clock())
 
     # --- sums ---
 
@@ -166,7 +166,7 @@ class Budgets:
             if session.permit is not None:
                 sessions.setdefault(self._of_identity(session.permit.caller), {})[session.id] = session.permit.caller
             stream = session.stream
-            if stream is not None and stream.is_uncached and stream.lane.conduct.uncached_until_s <= self.clock():
+            if stream is not None and stream.is_uncached and stream.lane.throttle.uncached_until_s <= self.clock():
                 stream.end(CACHES_AGAIN)
         for budget in self._connected:
             if not budget.is_admin:

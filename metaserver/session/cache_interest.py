@@ -80,14 +80,14 @@ class CacheInterest:
     def count(self, stream: Stream) -> int:
         return self._counts[stream.slot] if stream.bit else 0
 
-    def holders(self, inode: Inode) -> set[int]:
+    def watchers(self, inode: Inode) -> set[int]:
         """The sessions with a shared lease on an inode: they may have cached its attributes, contents or entries."""
         watches = self._watches
         bits = watches.get(inode.ino, 0) | watches.get(inode.parent, 0) | self._everything.get(inode.volume, 0)
         return {self._streams[slot].session for slot in _slots(bits & ~self._left)}
 
-    def entry_holders(self, directory: Inode) -> set[int]:
-        """Those of a directory's `holders` that may have cached its entries, and not only its attributes."""
+    def entry_watchers(self, directory: Inode) -> set[int]:
+        """Those of a directory's `watchers` that may have cached its entries, and not only its attributes."""
         bits = self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0)
         return {self._streams[slot].session for slot in _slots(bits & ~self._left)}
 
@@ -202,12 +202,12 @@ class CacheInterest:
             end = self._open_files.presume(*self._moved.pop())
             self._acknowledgements.then(item.session, seq, partial(_call_after, end))
 
-    def evict(self, holder: Stream, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
-        """Before `holder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes of
-        these files. When they have, calls `then` with whether one of them has such a file open. They keep the files' pages,
+    def evict(self, leaseholder: Stream, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
+        """Before `leaseholder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes
+        of these files. When they have, calls `then` with whether one of them has such a file open. They keep the files' pages,
         which the next open checks."""
-        self.watch(holder, directory.ino)
-        others = self._volumes.get(directory.volume, 0) & ~holder.bit
+        self.watch(leaseholder, directory.ino)
+        others = self._volumes.get(directory.volume, 0) & ~leaseholder.bit
         if others:
             for slot in _slots(others & (self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0))):
                 self._streams[slot].notify_directory(directory.ino)
@@ -215,9 +215,9 @@ class CacheInterest:
             for file in files:
                 self.tell_inode(others, file, data=False)
         seq = next(self._own_seqs)
-        self._acknowledgements.notified(holder.session, seq, self._notified)
+        self._acknowledgements.notified(leaseholder.session, seq, self._notified)
         self._notified.clear()
-        self._acknowledgements.then(holder.session, seq, lambda holds_s: then(holds_s > 0))
+        self._acknowledgements.then(leaseholder.session, seq, lambda holds_s: then(holds_s > 0))
 
     def _on_swept(self, _: Item, result: Result) -> None:
         """Send invalidations of what the trash and removed trees have lost."""

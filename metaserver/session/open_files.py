@@ -38,14 +38,14 @@ class OpenFiles:
         self._by_session: dict[int, set[int]] = {}
         self._restricted: set[int] = set()
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
-        self._holders: dict[int, int | set[int]] = {}
-        #: Sessions with the inodes for which `_holders` is not up to date yet. These count as held.
+        self._openers: dict[int, int | set[int]] = {}
+        #: Sessions with the inodes for which `_openers` is not up to date yet. These count as held.
         self._stale: deque[tuple[int, set[int]]] = deque()
         self._presumed: dict[int, int] = {}  # inode -> number of presumptions
         self._presumed_by: dict[int, dict[int, int]] = {}  # the same for each session
 
     def held(self, ino: int) -> bool:
-        return ino in self._holders or ino in self._presumed or any(ino in inodes for _, inodes in self._stale)
+        return ino in self._openers or ino in self._presumed or any(ino in inodes for _, inodes in self._stale)
 
     def presume(self, ino: int, sessions: Iterable[int]) -> Callable[[], None]:
         """Treat the inode as open in these sessions until the returned function is called."""
@@ -70,21 +70,21 @@ class OpenFiles:
         return self.is_open(session, ino) or ino in self._presumed_by.get(session, ())
 
     def __len__(self) -> int:
-        return len(self._holders) + sum([len(inodes) for _, inodes in self._stale])
+        return len(self._openers) + sum([len(inodes) for _, inodes in self._stale])
 
     def inodes(self) -> Iterable[int]:
         """Every inode that is held open."""
-        return chain(self._holders, *[inodes for _, inodes in self._stale])
+        return chain(self._openers, *[inodes for _, inodes in self._stale])
 
     def count_of_inode(self, ino: int) -> int:
-        holder = self._holders.get(ino)
-        if holder is None:
+        opener = self._openers.get(ino)
+        if opener is None:
             return 0
-        return len(holder) if isinstance(holder, set) else 1
+        return len(opener) if isinstance(opener, set) else 1
 
     def is_open_elsewhere(self, session: int, ino: int) -> bool:
-        holder = self._holders.get(ino, session)
-        return holder not in (session, {session}) or any(ino in inodes for _, inodes in self._stale)
+        opener = self._openers.get(ino, session)
+        return opener not in (session, {session}) or any(ino in inodes for _, inodes in self._stale)
 
     def count_of_session(self, session: int) -> int:
         return len(self._by_session.get(session, ()))
@@ -114,13 +114,13 @@ class OpenFiles:
         self._hold(session, ino)
 
     def _hold(self, session: int, ino: int) -> None:
-        holder = self._holders.get(ino, session)
-        if holder == session:
-            self._holders[ino] = session
-        elif isinstance(holder, set):
-            holder.add(session)
+        opener = self._openers.get(ino, session)
+        if opener == session:
+            self._openers[ino] = session
+        elif isinstance(opener, set):
+            opener.add(session)
         else:
-            self._holders[ino] = {holder, session}
+            self._openers[ino] = {opener, session}
 
     def release(self, session: int, inodes: Iterable[int]) -> None:
         """Release inodes. Those that the session does not hold are ignored."""
@@ -159,9 +159,9 @@ class OpenFiles:
             asyncio.get_running_loop().call_soon(self._catch_up)
 
     def _free(self, session: int, ino: int) -> None:
-        holder = self._holders.get(ino, session)
-        if isinstance(holder, set):
-            holder.discard(session)
-        if holder == session or not holder:
-            self._holders.pop(ino, None)
+        opener = self._openers.get(ino, session)
+        if isinstance(opener, set):
+            opener.discard(session)
+        if opener == session or not opener:
+            self._openers.pop(ino, None)
             self._on_free(ino)

@@ -68,7 +68,7 @@ class Permits:
     def authenticate(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
         """The client whose grants apply to a stream. Raises Denied."""
         if attach.token:
-            return self._token_holder(attach, connected)
+            return self._token_bearer(attach, connected)
         if not attach.relayed or connected.insecure:
             return connected
         self.policy.mirror_mode(connected)
@@ -89,7 +89,7 @@ class Permits:
             issuer=client.issuer,
         )
 
-    def _token_holder(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
+    def _token_bearer(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
         if connected.insecure:
             raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
         if attach.relayed:

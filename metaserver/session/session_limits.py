@@ -28,15 +28,15 @@ class Part(NamedTuple):
 
     reserve: int
     counts: Callable[[Occupant], bool]
-    holder: str
+    whose: str
 
 
 class SessionLimit(NamedTuple):
-    """At most `most` of the sessions for which `counts` is true. `holder`: whose limit it is, for messages."""
+    """At most `most` of the sessions for which `counts` is true. `whose` is for messages."""
 
     most: int
     counts: Callable[[Occupant], bool]
-    holder: str
+    whose: str
     parts: tuple[Part, ...] = ()  # the narrowest first
 
 

@@ -275,7 +275,7 @@ class Sessions:
 
     def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
         """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
-        for most, counts, holder, parts in limits:
+        for most, counts, whose, parts in limits:
             if len(self._live) + len(self._admitted) < most - (parts[0].reserve if parts else 0):
                 continue  # counting takes milliseconds with thousands of sessions
             every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in self if not one.closing]
@@ -284,11 +284,11 @@ class Sessions:
             for part in parts:
                 own = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
                 if part.reserve and not leaves_reserve(len(own), free, part.reserve):
-                    why = f"{part.holder} has {len(own)} of the {most} sessions of {holder}, whose other tokens need the rest"
+                    why = f"{part.whose} has {len(own)} of the {most} sessions of {whose}, whose other tokens need the rest"
                     return self._replaceable(own, why, replaces)
             if free <= 0:
                 own = [session for session, _ in counted]
-                return self._replaceable(own, f"{holder} has reached its limit of {most} sessions", replaces)
+                return self._replaceable(own, f"{whose} has reached its limit of {most} sessions", replaces)
         return None
 
     def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:

@@ -42,14 +42,14 @@ class Stalls:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._known: deque[tuple[float, admin_pb2.Stall]] = deque(maxlen=KEPT_MAX)  # with their times, the oldest first
+        self._stalls: deque[tuple[float, admin_pb2.Stall]] = deque(maxlen=KEPT_MAX)  # with their times, the oldest first
         self.untold: Final[asyncio.Queue[admin_pb2.Stall]] = asyncio.Queue()  # for admin/stall_notices.py
 
     def note(self, stall: admin_pb2.Stall, *, is_own: bool) -> bool:
         """Remember a stall of this node, or of another. False if it is known already."""
-        if any(stall == one for _, one in self._known):
+        if any(stall == one for _, one in self._stalls):
             return False
-        self._known.append((self._clock(), stall))
+        self._stalls.append((self._clock(), stall))
         fields = {name: getattr(stall, name) for name in ("identity", "client", "address", "session", "operation", "node")}
         _log.error("a request has stalled the leader; its session is refused", seconds=round(stall.seconds, 1), **fields)
         if is_own:
@@ -57,14 +57,14 @@ class Stalls:
         return True
 
     def _recent(self) -> list[tuple[float, admin_pb2.Stall]]:
-        return [(at_s, one) for at_s, one in self._known if at_s > self._clock() - KEPT_S]
+        return [(at_s, one) for at_s, one in self._stalls if at_s > self._clock() - KEPT_S]
 
     def listed(self) -> list[admin_pb2.RecentStall]:
         return [admin_pb2.RecentStall(stall=one, age_s=int(self._clock() - at_s)) for at_s, one in self._recent()]
 
     def refusal(self, caller: Caller, session: int, *, is_open: bool) -> Ending | None:
         """Why the caller may not use this session now. `is_open`: it is neither new nor dormant."""
-        if not self._known:
+        if not self._stalls:
             return None
         owner = owner_of(caller)
         of_name = [pair for pair in self._recent() if pair[1].identity.partition("/")[0] == caller.name]

@@ -13,7 +13,7 @@ from typing import Final
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, leaves_reserve, reserves
-from keelfs.metaserver.limits.throttle import Conduct
+from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import Lane, Share
@@ -71,7 +71,7 @@ class Stream(Outbox):
         volume: int,
         session: int,
         budget: Budget,
-        conduct: Conduct,
+        throttle: Throttle,
         *,
         in_flight_max: int,
         on_error: Callable[[Stream, Exception], None],
@@ -89,7 +89,7 @@ class Stream(Outbox):
         self.budget: Final = budget
         self.guard: Final = guard
         self.barrier: Final = barrier
-        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.owner, conduct)
+        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.owner, throttle)
         self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
         self.bit = 0  # 1 << slot
         self.detaching = False  # the client has sent its last frame

@@ -28,7 +28,7 @@ from itertools import chain
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
-from keelfs.metaserver.limits.throttle import Conduct
+from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.session.endings import OVERFULL
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
 
@@ -167,7 +167,7 @@ class Share:
             if lane.is_ready:
                 found = lane
                 break
-            if lane.lacks_write_room:
+            if lane.is_write_blocked:
                 blocked.append(lane)
         for lane in blocked:
             self.lanes.discard(lane.owner, lane)
@@ -193,10 +193,10 @@ class Lane:
         in_flight_max: int,
         on_error: Callable[[Exception], None],
         owner: Owner = CERTIFICATE,
-        conduct: Conduct | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         self.owner: Final = owner
-        self.conduct: Final = conduct or Conduct()
+        self.throttle: Final = throttle or Throttle()
         self.on_shed: Callable[[], None] = lambda: None  # the connection must free its buffers
         self.memory_bytes = 0  # what counts in its share's
         self._buffered_bytes = 0
@@ -253,7 +253,7 @@ class Lane:
         """Run `work` before all frames, at once if possible. Until then, `size` bytes stay held."""
         if self.stream.ending is not None:
             self.hold(-size)
-            self.share.wake()  # another lane may wait in `room`
+            self.share.wake()  # another lane may wait in `wait_for_capacity`
         elif self.share.is_due or self._running is not None or self._resumed or self._is_backed_up:
             self._resumed.append(_Job(work, size))
             self._end_turn()
@@ -292,7 +292,7 @@ class Lane:
         self._frames.clear()
         self._resumed.clear()
         self.share.forget(self)
-        self.share.wake()  # for `room`
+        self.share.wake()  # for `wait_for_capacity`
         self.stream.drop_unsent()
         self.stream.end(OVERFULL)
         self.on_shed()
@@ -310,7 +310,7 @@ class Lane:
         is_over = self.held_bytes > LANE_BYTES_MIN and (self.held_bytes > LANE_BYTES_MAX or self._is_crowded)
         return is_over or share.intake_s > share.allowance.turn_s
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         while self.is_full and self.stream.ending is None:
             await self.share.served.wait()
 
@@ -326,15 +326,15 @@ class Lane:
     def may_write(self) -> bool:
         """Whether the share has room for another change. A recalled mount gets more, because it must not miss its deadline."""
         share = self.share
-        if self.conduct.changes >= self.conduct.changes_max:
-            self.conduct.is_waiting = True
+        if self.throttle.changes >= self.throttle.changes_max:
+            self.throttle.is_waiting = True
             return False
         if share.writes < share.allowance.writes:
             return True
         return self.stream.recalls > 0 and share.writes < RECALLED_WRITES and not share.writers.has_other(self.owner)
 
     @property
-    def lacks_write_room(self) -> bool:
+    def is_write_blocked(self) -> bool:
         queue = self._resumed or self._frames
         return bool(queue) and queue[0].writes and not self.may_write
 
@@ -343,7 +343,7 @@ class Lane:
         queue, stream = self._resumed or self._frames, self.stream
         if not queue or stream.ending is not None:
             return bool(queue)
-        if self.lacks_write_room or self._is_backed_up:
+        if self.is_write_blocked or self._is_backed_up:
             return False
         in_flight_max = IN_FLIGHT_MIN if self._is_crowded else self._in_flight_max
         return queue is self._resumed or stream.in_flight < in_flight_max
@@ -372,7 +372,7 @@ class Lane:
     def _run(self, queue: deque[_Job], work: Callable[[], object], size: int) -> None:
         if size:
             if self.held_bytes > LANE_BYTES_MIN:
-                self.share.wake()  # for `room`
+                self.share.wake()  # for `wait_for_capacity`
             self.hold(-size)
         if self.stream.ending is not None:
             return  # the client asks again on another stream

@@ -145,7 +145,7 @@ class Checkpointer:
             self._moved.clear()
             await self._moved.wait()
 
-    async def room_to_spare(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """For background work that frees space: return when it cannot cause operations to be delayed, or when the disk is
         full."""
         while self._above(_SPARE) and self._failed is None and self._full is None:

@@ -109,7 +109,7 @@ async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) 
     share = live(site, flooder).stream.lane.share
     assert share.allowance == SHARED
     share.allowance = SHARED._replace(turn_s=1000)
-    live(site, flooder).stream.lane.conduct.changes_max = 1000  # as after its slow start
+    live(site, flooder).stream.lane.throttle.changes_max = 1000  # as after its slow start
     await until(lambda: not share.is_due)
     journal = [pb.Request(seq=at, at_ns=1, mkdir=pb.MkDir(parent=flooder.root, name=b"%d" % at)) for at in range(1, 301)]
     assert deliver(site, flooder, journal).in_flight == SHARED.writes
@@ -175,7 +175,7 @@ async def test_memory_that_an_ended_stream_frees_wakes_the_others() -> None:
     ended.stream.end(SLOW)
     asyncio.get_running_loop().call_soon(ended.resume, pytest.fail, turns.SHARE_BYTES_MAX)
     async with asyncio.timeout(60):
-        await other.room()
+        await other.wait_for_capacity()
 
 
 async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -105,7 +105,7 @@ async def test_pages_ask_no_mount_for_its_changes_and_list_no_sessions(site, mon
 
 
 async def test_a_page_reads_only_a_part_of_a_huge_directory(site, monkeypatch):
-    monkeypatch.setattr("keelfs.metaserver.admin.call.GLANCE_ENTRIES", 4)
+    monkeypatch.setattr("keelfs.metaserver.admin.call.POLLING_ENTRIES", 4)
     monkeypatch.setattr(quota_admin, "PAGE", 2)
     peer = await site.admin.peer()
     for number in range(10):

@@ -65,7 +65,7 @@ async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
         assert "read-only" in refused.text
         await at_mirror.ok("Mirror.Promote", force=True)
         resources = source.server.resources
-        await promotion.see_who_owns(resources)  # as after a restart
+        await promotion.fence_if_replaced(resources)  # as after a restart
         assert succession.fence(source.server.store) is None
         await source.grant("node:m1", Role.MIRROR)
         await until(lambda: promotion.successor(resources))

@@ -333,11 +333,11 @@ async def test_the_loops_own_clock_is_the_default(rig: Rig) -> None:
 async def test_background_work_leaves_slots_for_requests_with_waiting_callers(rig: Rig) -> None:
     checkpointer = rig.checkpointer(hard_keys=40)
     checkpointer.start()
-    await checkpointer.room_to_spare()
+    await checkpointer.wait_for_capacity()
     rig.disk.open_gate.clear()
     rig.apply(keys=11)
     assert not checkpointer.overloaded
-    waiting = asyncio.create_task(checkpointer.room_to_spare())
+    waiting = asyncio.create_task(checkpointer.wait_for_capacity())
     await until(lambda: rig.disk.attempts == 1)
     assert not waiting.done()
     rig.disk.open_gate.set()

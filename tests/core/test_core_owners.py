@@ -125,7 +125,7 @@ class Owners(RuleBasedStateMachine):
     @rule(name=SITES)
     def tell_the_old_owner(self, name: str) -> None:
         site = self.sites[name]
-        turn = succession.taken_over(site.store)
+        turn = succession.predecessor(site.store)
         if turn is None or site.follows is not None:
             return
         op = e.Fence(turn.epoch, name, f"{name}:1", turn.index, bytes.fromhex(turn.digest))
@@ -141,7 +141,7 @@ class Owners(RuleBasedStateMachine):
         owner = next((one for one in self.sites.values() if at and self.took_over(one, at.cluster)), None)
         if at is None or owner is None:
             return
-        turn = succession.taken_over(owner.store)
+        turn = succession.predecessor(owner.store)
         assert turn is not None
         for record in owner.records:
             for item in record.entry.items:
@@ -154,7 +154,7 @@ class Owners(RuleBasedStateMachine):
                 return
 
     def took_over(self, site: Site, cluster: str) -> bool:
-        turn = succession.taken_over(site.store)
+        turn = succession.predecessor(site.store)
         return turn is not None and turn.cluster == cluster and site.follows is None
 
     @invariant()

@@ -90,7 +90,7 @@ def test_what_was_replaced_can_be_taken_back() -> None:
     assert world.serve(e.EndMirror("own")) == e.Result(first=2, count=1)
     made = world.inode_of(e.Create(world.root, b"g", 0o644, 0, False, ROOT))
     assert made.ino > 3 * forks.APART
-    turn = succession.taken_over(world.txn)
+    turn = succession.predecessor(world.txn)
     assert turn is not None
     assert (turn.epoch, turn.cluster, turn.source) == (2, "new", "there:1")
     assert world.serve(FENCE).errno == errno.EINVAL  # the successor is late
@@ -125,7 +125,7 @@ def test_another_mirror_can_follow_the_new_owner_exactly_if_it_has_the_same(chan
     before, at = dict(other.store.full_scan()), other.at
     record = own(owner, e.EndMirror("owner", "host:1", owner.at.index, owner.at.digest), 0)
     [result] = other.take(e.TurnMirror("owner", "new:1", record.digest, b"", record.entry))
-    turn = succession.taken_over(owner.store)
+    turn = succession.predecessor(owner.store)
     assert turn is not None
     assert (turn.epoch, turn.cluster, turn.index, turn.at) == (
         1,
@@ -155,7 +155,7 @@ def test_versions_never_run_backwards_over_promotions() -> None:
     seen = source.do(e.MkDir(2, b"lost", 0o755, 0, ROOT)).inode.version  # type: ignore[arg-type, union-attr]
     for name in (b"there", b"back"):
         promotion = own(copy, e.EndMirror(name.decode()), 0)
-        turn = succession.taken_over(copy.store)
+        turn = succession.predecessor(copy.store)
         assert turn is not None
         assert turn.at == promotion.entry.index
         record = own(copy, e.MkDir(2, name, 0o755, 0, ROOT), 0)  # type: ignore[arg-type]

@@ -84,7 +84,7 @@ class LocalMeta:
     def __init__(self, settings_json: str = "{}", *, leases: bool = False) -> None:
         self.store = MemoryStore()
         state = Applier(self.store)
-        pressure = SimpleNamespace(overloaded=False, room_to_spare=None)
+        pressure = SimpleNamespace(overloaded=False, wait_for_capacity=None)
         self.leader = _Leader(
             ServerResources(
                 ServerConfig(Path()),

@@ -24,7 +24,7 @@ from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from keelfs.client.session.events import RECONNECTED
 from keelfs.core import footprint, reads
 from keelfs.core.tree import inode_creation
-from keelfs.metaserver.lease import headroom as room
+from keelfs.metaserver.lease import headroom
 from keelfs.metaserver.session.endings import MOVED
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
@@ -215,7 +215,7 @@ async def fill(mount: Mount, directory: str, data: bytes) -> int:
 async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int) -> None:
     for module in ("keelfs.core.footprint", "keelfs.metaserver.lease.headroom"):
         monkeypatch.setattr(f"{module}.WINDOW_BYTES", 16 * footprint.CHANGE_BYTES)
-    monkeypatch.setattr(room, "WINDOW_CHANGES", 16)
+    monkeypatch.setattr(headroom, "WINDOW_CHANGES", 16)
     await both.one.mkdir("q")
     await both.limit("q", **limits)
     places = ((both.one, "q/one"), (both.two, "q/two"))

@@ -1,4 +1,4 @@
-"""A source is killed, its mirror takes over, and the source comes back: it is fenced, says what was lost, and follows."""
+"""A source is killed, its mirror is promoted, and the source comes back: it is fenced, says what was lost, and follows."""
 
 from __future__ import annotations
 

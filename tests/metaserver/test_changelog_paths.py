@@ -78,7 +78,7 @@ class Told:
         return found
 
     async def told(self, after: int = 0, **wanted: Any) -> list[Any]:
-        describer = Describer(self.store, self.log.formers, Paths(self.store, self.log.formers), Wanted(**wanted))
+        describer = Describer(self.store, self.log.history, Paths(self.store, self.log.history), Wanted(**wanted))
         found = []
         while (piece := await self.log.read(after)) is not None:
             for record in piece.decode().records:
@@ -222,7 +222,7 @@ async def test_every_operation_can_be_described(kind: str) -> None:
     told = Told()
     inner = meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields if kind == "client" else (None,)
     describer, done = (
-        Describer(told.store, told.log.formers, Paths(told.store, told.log.formers), wanted)
+        Describer(told.store, told.log.history, Paths(told.store, told.log.history), wanted)
         for wanted in (Wanted(), Wanted(done=True))
     )
     from keelfs.protos import changelog_pb2

@@ -159,7 +159,7 @@ async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
     for at, stream in enumerate(streams[:10]):
         interest.leave(stream)
         interest.join(bare_stream(volume=1, session=100 + at))
-        assert interest.holders(inode) == {one.session for one in streams[at + 1 :]}
+        assert interest.watchers(inode) == {one.session for one in streams[at + 1 :]}
 
 
 async def test_lanes_without_write_room_do_not_hold_up_others_and_keep_their_order() -> None:

@@ -173,7 +173,7 @@ async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claim
 
 
 @pytest.mark.parametrize("trouble", ["gone", "garbled"])
-async def test_a_store_in_trouble_is_no_takeover(tmp_path: Path, trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_store_in_trouble_is_not_lost(tmp_path: Path, trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
     looks, owners = [], BucketKeys.of_volume
     monkeypatch.setattr(BucketKeys, "of_volume", lambda *arguments: looks.append(0) or owners(*arguments))
     async with original(tmp_path, buckets=BucketKeys()) as site:
@@ -203,7 +203,7 @@ async def test_a_false_report_bars_only_its_own_session(tmp_path: Path) -> None:
         assert not await is_refused(liar)
 
 
-async def test_a_mount_notices_a_takeover_if_the_servers_have_no_keys(tmp_path: Path) -> None:
+async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path: Path) -> None:
     async def can_write() -> bool:
         made = pb.MkDir(parent=meta.root, name=b"%d" % time.monotonic_ns(), mode=0o755)
         try:

@@ -70,7 +70,7 @@ class FakeService:
     def busy(self, stream: Stream) -> bool:
         return self.full
 
-    async def room(self, stream: Stream) -> None:
+    async def wait_for_capacity(self, stream: Stream) -> None:
         self._relief.clear()
         await self._relief.wait()
 
@@ -324,6 +324,7 @@ async def test_a_client_that_does_not_read_its_end_is_cut(monkeypatch: pytest.Mo
     "garbage",
     [
         b"hello, is this the metadata server?\n",
+        b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         b"\0" * 100,
         b"\xff" * 100_000,
         MAGIC[:-1] + b"2",
@@ -367,13 +368,13 @@ async def test_the_largest_frame_is_taken() -> None:
         assert answer.responses[0].data == filler
 
 
-async def test_a_grpc_client_is_told_where_grpc_is_spoken() -> None:
+async def test_a_grpc_client_is_refused() -> None:
     async with listening() as port:
         channel = grpc.aio.insecure_channel(f"{port.host}:{port.port}")
         call: Any = channel.unary_unary("/keelfs.admin.v1.Admin/Status")
-        with pytest.raises(grpc.aio.AioRpcError, match="administration port") as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
             await call(b"", timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
         await channel.close()
 
 
@@ -386,13 +387,6 @@ async def test_what_only_begins_like_grpc_is_cut_off_in_time(size: int) -> None:
             raw.send(babble[at : at + size])
             await asyncio.sleep(0)
         await until(lambda: port.listener.counts() == (0, 0, 0), "the end of it")
-
-
-async def test_a_web_browser_is_told_too() -> None:
-    async with listening() as port:
-        answer = await (await port.raw(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")).all()
-        assert answer.startswith(b"HTTP/1.1 400 ")
-        assert b"administration port" in answer
 
 
 async def test_tls_to_a_port_in_plain_text_is_closed_at_once() -> None:

@@ -179,7 +179,7 @@ async def test_a_planned_promotion_gives_the_source_time_for_its_longest_lease(t
 async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
     async with sites(tmp_path, "one", "two") as (source, one, two):
         peer = await source.peer()
-        await until(lambda: len(list(source.server.leader_state.mirroring.followed_by.known())) == 2)
+        await until(lambda: len(list(source.server.leader_state.mirroring.followed_by.progress())) == 2)
         made = 0
         promotion = asyncio.create_task(promote(one))
         while not (answer := await peer.create(b"f%d" % made)).errno:
@@ -259,13 +259,13 @@ async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_pat
 
 
 async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serves(tmp_path):
-    """The source's first leader had no majority when its mirror took over, so it could not log that."""
+    """The source's first leader had no majority when its mirror was promoted, so it could not log that."""
     async with cluster(tmp_path) as source:
         first = source["n1"]
         copied(first, tmp_path / "away")
         async with serving(tmp_path / "away", volume=False) as copy:
             await equal(first, copy)
-            await until(lambda: len(list(first.server.leader_state.mirroring.followed_by.known())) == 1)
+            await until(lambda: len(list(first.server.leader_state.mirroring.followed_by.progress())) == 1)
             await equal(first, copy)
             source.log.quorum = False
             assert not (await promote(copy, force=True)).complete
@@ -291,7 +291,7 @@ async def test_mirrors_that_do_not_answer_delay_the_source_only_briefly(tmp_path
             assert not (await (await source.peer()).create(b"f")).errno
 
 
-async def test_a_mount_notices_only_a_pause_when_its_mirror_takes_over(tmp_path):
+async def test_a_mount_notices_only_a_pause_when_its_mirror_is_promoted(tmp_path):
     """Until then the source makes the mount's changes. Changes sent during the switch are made once, by the new owner."""
     async with sites(tmp_path, "away") as (_, copy):
         here = await copy.peer()

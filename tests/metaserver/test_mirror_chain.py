@@ -68,7 +68,7 @@ async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
 async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         followed_by = source.server.leader_state.mirroring.followed_by
-        await until(lambda: len(list(followed_by.known())) == 2)
+        await until(lambda: len(list(followed_by.progress())) == 2)
         await last.close_peers()
         await last.server.stop()
         peer = await source.peer()
@@ -77,7 +77,7 @@ async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
             await peer.create(b"f%d" % number)
         await equal(source, middle)
         reached = mirror.find(middle.server.store).index
-        await until(lambda: any(one.index >= reached for one in followed_by.known()))  # the middle one has reported
+        await until(lambda: any(one.index >= reached for one in followed_by.progress()))  # the middle one has reported
         assert followed_by.needed_ns() <= since_ns
 
 
@@ -87,7 +87,7 @@ async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_
         await peer.create(b"f")
         await equal(source, last)
         wanted = mirror.find(last.server.store).index
-        known = source.server.leader_state.mirroring.followed_by.known
+        known = source.server.leader_state.mirroring.followed_by.progress
         await until(lambda: {one.cluster: one.index for one in known()}.get(last.server.cluster_id, 0) >= wanted)
         assert last.server.leader_state.mirroring.reports.trouble  # of the source itself
         request = changelog_pb2.ReportRequest(cluster="c", source="a:1", index=1, now_ns=1, of="another source")
@@ -96,7 +96,7 @@ async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_
                 await stub.Report(request)
 
 
-async def test_the_last_mirror_takes_over_while_only_the_source_is_gone(tmp_path):
+async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_path):
     """The last mirror hears the middle one all the time, and must not take that for a sign of the source."""
     async with chain(tmp_path) as (source, middle, last):
         await source.close_peers()
@@ -128,7 +128,7 @@ async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tm
                 await equal(source, last)
 
 
-async def test_the_middle_mirror_takes_over_and_the_last_one_follows_it(tmp_path):
+async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         here = await last.peer()
         await here.create(b"f")
@@ -146,7 +146,7 @@ async def test_the_middle_mirror_takes_over_and_the_last_one_follows_it(tmp_path
         assert not (await (await middle.peer()).lookup(b"again")).errno
 
 
-async def test_the_last_mirror_takes_over_and_the_middle_one_follows_it(tmp_path):
+async def test_the_last_mirror_is_promoted_and_the_middle_one_follows_it(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         peer = await source.peer()
         for number in range(20):

@@ -72,7 +72,7 @@ async def test_one_volume_of_three(tmp_path):
             async with mirror_stub(copy) as stub:
                 status = await stub.Status(changelog_pb2.MirrorStatusRequest())
                 assert (list(status.volumes), status.trouble) == (["vol"], "")
-                with pytest.raises(grpc.aio.AioRpcError, match="has only vol, and cannot take over"):
+                with pytest.raises(grpc.aio.AioRpcError, match="has only vol, and cannot be promoted"):
                     await stub.Promote(changelog_pb2.PromoteRequest(force=True))
         await asyncio.gather(busy(peer, b"while it was down"), busy(strangers[0], b"while it was down"))
         async with serving(away, volume=False) as copy:

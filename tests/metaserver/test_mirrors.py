@@ -101,7 +101,7 @@ async def test_a_new_leader_keeps_what_the_one_before_did():
     source.write()
     source.begin()
     assert source.needed_s <= needed_s
-    [known] = source.mirrors.known()
+    [known] = source.mirrors.progress()
     assert known.silent_s is None
     await source.hear()
     assert source.needed_s == source.now_s
@@ -155,7 +155,7 @@ async def test_the_number_of_mirrors_is_bounded():
         await source.hear(f"m{number}")
     with pytest.raises(FsError, match="forget"):
         await source.hear("one more")
-    assert len(list(source.mirrors.known())) == claims.CLAIMS_MAX
+    assert len(list(source.mirrors.progress())) == claims.CLAIMS_MAX
 
 
 async def test_the_time_of_the_state_bounds_what_a_mirror_says():

@@ -277,7 +277,7 @@ async def test_the_note_of_a_backup_recalls_nothing(held: Scene) -> None:
     assert len(held.table) == 1
 
 
-async def test_a_planned_takeover_waits_for_the_changes_of_holders(held: Scene) -> None:
+async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Scene) -> None:
     held.mine.frozen = True
     owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", source="mirror:7421")
     async with channel(held.harness.admin, None) as opened:

@@ -25,7 +25,7 @@ from keelfs.raft.offline.founding import found_cluster, join_cluster
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.access.admin_calls import line
-from tests.access.test_conduct import make_endless
+from tests.access.test_throttle import make_endless
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -252,11 +252,11 @@ async def test_when_space_is_short_only_operations_that_need_it_are_refused():
 async def test_room_waits_for_the_queue_to_shrink():
     log = SlowLog()
     writes = Writes(log, Clock(1), queue_items=2, entry_items=1)
-    await writes.room()
+    await writes.wait_for_capacity()
     for number in (1, 2, 3):
         submit(writes, number)
     await turn()
-    waiting = asyncio.create_task(writes.room())
+    waiting = asyncio.create_task(writes.wait_for_capacity())
     await turn()
     assert not waiting.done()
     log.land()

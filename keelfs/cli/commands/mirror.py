@@ -298,7 +298,7 @@ def promote(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Let a mirror take over from its source. A running source stops accepting writes first, so that nothing is lost."""
+    """Let a mirror replace its source. A running source stops accepting writes first, so that nothing is lost."""
     with asked(server, admin_at) as client:
         reply = client.mirror_status()
         if (reply.mirrors or (reply.replaced_by and force)) and not yes:
@@ -333,7 +333,7 @@ def _claim_objects(client: AdminClient, *, force: bool) -> None:
 def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
     if not reply.mirrors:
         return (
-            f"The cluster at {reply.replaced_by} was to take over from this one. If it did, this cluster lacks everything that "
+            f"The cluster at {reply.replaced_by} was to replace this one. If it did, this cluster lacks everything that "
             "was written there since. All mirrors of this cluster must be created again. Continue without the other cluster?"
         )
     behind = max(reply.source_index - reply.index, 0)
@@ -348,14 +348,14 @@ def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
 
 
 def follow(
-    source: Annotated[str, typer.Option(help="Cluster that took over: keel:// URL or host:port of a node.")],
+    source: Annotated[str, typer.Option(help="Promoted cluster: keel:// URL or host:port of a node.")],
     server: ServerArgument = "",
     source_admin: Annotated[
         str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
     ] = "",
     admin_at: AdminOption = "",
 ) -> None:
-    """Let a mirror follow the cluster that took over from its source."""
+    """Let a mirror follow the cluster that has replaced its source."""
     from keelfs.config.target import server_admin_addresses
 
     addresses = ",".join(server_admin_addresses(source, source_admin))
@@ -365,7 +365,7 @@ def follow(
 
 
 def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
-    """Show the changes that were lost in a takeover. The replaced source had acknowledged them."""
+    """Show the changes that were lost in a failover. The replaced source had acknowledged them."""
     with asked(server, admin_at) as client:
         _tell_lost(client, None, as_json=as_json)
 

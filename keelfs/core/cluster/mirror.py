@@ -14,10 +14,10 @@ Rules
    volumes' settings remain the source's until the mirror is promoted; then they name the mirror's store.
  - Records may come through another mirror of the same source (`through`). They are identical.
  - A mirror may have only some of the volumes (volumes.py). It skips the entries of others and records only the source's
-   progress. Its own entries give the same bytes, and so the same digest, as with all volumes. Such a mirror cannot take over.
+   progress. Its own entries give the same bytes, and so the same digest, as with all volumes. Such a mirror cannot be promoted.
  - Without the key, the state is not a mirror. `EndMirror` removes the key, and from then on the cluster accepts its own writes.
  - A mirror stops before the record that fences its source (succession.py). `TurnMirror` lets it continue after the promotion of
-   the cluster that took over, if it has exactly what that cluster had then: both states are equal after it.
+   the cluster that was promoted, if it has exactly what that cluster had then: both states are equal after it.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ def _refusal(op: MirrorRecord, index: int, halted: str) -> Result:
         return Result()
     if op.previous > index:
         return Result(errno.EINVAL, f"record {op.entry.index} follows {op.previous}, and this mirror is at {index}")
-    return Result(errno.EROFS, "another cluster has taken over from the source")
+    return Result(errno.EROFS, "another cluster has replaced the source")
 
 
 def keep(txn: WriteTxn, op: MirrorStore) -> Result:
@@ -233,12 +233,12 @@ def keep(txn: WriteTxn, op: MirrorStore) -> Result:
 
 
 def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
-    """Take over from the source. count 1: this was a mirror; `first`: the new epoch. Raises FsError (ESTALE) if the mirror has
+    """Replace the source. count 1: this was a mirror; `first`: the new epoch. Raises FsError (ESTALE) if the mirror has
     other records than the caller has seen.
 
     New numbers start beyond all that the source can have assigned since, because clients of the source may still run and write
     objects, which must not collide with this cluster's. A replaced cluster takes ownership back in the same way, even if its
-    successor never completed the takeover. Its new numbers are beyond the successor's too."""
+    successor never completed the promotion. Its new numbers are beyond the successor's too."""
     at, fence = find(txn), succession.fence(txn)
     if at is None:
         return _take_back(txn, ctx, fence, op) if fence is not None else Result()
@@ -269,8 +269,8 @@ def _take_back(txn: WriteTxn, ctx: Context, fence: succession.Handover, op: EndM
 
 
 def turn(txn: WriteTxn, op: TurnMirror, apply: Callable[[WriteTxn, Entry], list[Result]]) -> Result:
-    """Become a mirror of the cluster that has taken over. Raises FsError: EINVAL if this is not a mirror or the record is not a
-    promotion, ESTALE if that cluster did not have the same records as this one."""
+    """Become a mirror of the cluster that has been promoted. Raises FsError: EINVAL if this is not a mirror or the record is
+    not a promotion, ESTALE if that cluster did not have the same records as this one."""
     at = find(txn)
     [promotion] = op.entry.items if len(op.entry.items) == 1 else [None]
     if at is None or promotion is None or not isinstance(promotion.op, EndMirror):
@@ -279,7 +279,7 @@ def turn(txn: WriteTxn, op: TurnMirror, apply: Callable[[WriteTxn, Entry], list[
     if (had.index, had.digest) != (at.index, at.digest):
         raise FsError(
             errno.ESTALE,
-            f"this mirror is at source index {at.index}, and cluster {op.cluster} took over with what there was at {had.index}"
+            f"this mirror is at source index {at.index}, and cluster {op.cluster} was promoted with the state at {had.index}"
             + (": the two differ" if had.index == at.index else ""),
         )
     apply(txn, op.entry)

@@ -1,7 +1,7 @@
-"""Ownership of the data: when one cluster takes over from another, the old one accepts no more writes.
+"""Ownership of the data: when one cluster replaces another, the old one accepts no more writes.
 
-    EPOCH    version u8 | JSON of a Handover   this cluster has taken over from another one
-    FENCE    version u8 | JSON of a Handover   another cluster has taken over from this one
+    EPOCH    version u8 | JSON of a Handover   this cluster has replaced another one
+    FENCE    version u8 | JSON of a Handover   another cluster has replaced this one
 
 Rules
  - Each promotion increases the epoch by one. A fence has a higher epoch than the cluster that it fences.
@@ -49,7 +49,7 @@ class Handover:
     digest: str  # hexadecimal
     at: int
     clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
-    own: str = ""  # who took over, in its own words: a copy of it that is restored elsewhere is another cluster
+    own: str = ""  # who was promoted, in its own words: a copy of it that is restored elsewhere is another cluster
     ahead: int = 0  # only for an epoch: see `versions_ahead`
 
 
@@ -71,8 +71,8 @@ def decode(value: bytes) -> Handover:
     return turn
 
 
-def taken_over(txn: ReadTxn) -> Handover | None:
-    """The cluster from which this one has taken over, or None."""
+def predecessor(txn: ReadTxn) -> Handover | None:
+    """The cluster that this one has replaced, or None."""
     value = txn.get(keys.EPOCH)
     return None if value is None else decode(value)
 
@@ -84,7 +84,7 @@ def fence(txn: ReadTxn) -> Handover | None:
 
 
 def epoch(txn: ReadTxn) -> int:
-    turn = taken_over(txn)
+    turn = predecessor(txn)
     return turn.epoch if turn is not None else 0
 
 
@@ -126,7 +126,7 @@ def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
     if before is not None:
         if before.cluster == op.cluster:
             return Result(first=before.at)
-        raise FsError(errno.EEXIST, f"cluster {before.cluster} at {before.source} took over before (epoch {before.epoch})")
+        raise FsError(errno.EEXIST, f"cluster {before.cluster} at {before.source} was promoted before (epoch {before.epoch})")
     if op.epoch <= epoch(txn):
         raise FsError(errno.EINVAL, f"epoch {op.epoch} is over: this cluster owns its data since epoch {epoch(txn)}")
     at = log_index(txn, ctx)

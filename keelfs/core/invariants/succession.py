@@ -24,5 +24,5 @@ def check(state: State) -> Iterator[Violation]:
     by, before = succession.decode(fence), succession.decode(epoch)
     if by.epoch <= before.epoch:
         yield Violation(
-            41, f"cluster {by.cluster} took over in epoch {by.epoch}, and this one owns its data since {before.epoch}"
+            41, f"cluster {by.cluster} was promoted in epoch {by.epoch}, and this one owns its data since {before.epoch}"
         )

@@ -14,9 +14,8 @@ from keelfs.admin.node.cluster_view import stall_warnings
 from keelfs.cli.commands import status
 from keelfs.core import entry as ops
 from keelfs.core import machine
-from keelfs.metaserver.limits import throttle as conduct
-from keelfs.metaserver.limits import watchdog
-from keelfs.metaserver.limits.throttle import Conduct
+from keelfs.metaserver.limits import throttle, watchdog
+from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.replica.applier import Applier, Proposal
@@ -75,11 +74,11 @@ def make_endless(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def test_one_freeze_is_forgiven_and_a_second_costs_the_caches_for_a_while() -> None:
-    client = Conduct()
+    client = Throttle()
     client.delayed(5, 100)
     assert client.uncached_until_s < 100
     client.delayed(5, 110)
-    assert 110 + conduct.UNCACHED_S <= client.uncached_until_s < 300
+    assert 110 + throttle.UNCACHED_S <= client.uncached_until_s < 300
     assert (client.review(200), client.review(400)) == (True, False)
 
 
@@ -87,7 +86,7 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budgets, "DELAY_MAX_S", 0)
-    monkeypatch.setattr(conduct, "DELAY_MAX_S", 0)
+    monkeypatch.setattr(throttle, "DELAY_MAX_S", 0)
     monkeypatch.setattr(acknowledgements, "SLOW_S", 0.1)
     writer, reader = await claim(site, "a", "writer", acknowledges=True), await claim(site, "a", acknowledges=True)
     waiting = site.server.leader_state.tables.acknowledgements
@@ -104,7 +103,7 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
     ino_of(await writer.create(b"g"))
     assert not waiting.unfinished
     assert not (await claim(site, "b", acknowledges=True)).attached.uncached
-    stream.lane.conduct.uncached_until_s = 0
+    stream.lane.throttle.uncached_until_s = 0
     await survey(site)
     assert (await again.ending())[2] == CACHES_AGAIN.detail
     assert not (await claim(site, "a", acknowledges=True, **resume)).attached.uncached
@@ -140,10 +139,10 @@ async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site,
         sizes.clear()
         burst = [pb.Request(seq=at, mkdir=pb.MkDir(parent=costly.root, name=b"%d" % at)) for at in range(first, first + 10)]
         assert not any(one.errno for one in await costly.ask(burst))
-        assert max(sizes) <= conduct.CHANGES_FIRST
+        assert max(sizes) <= throttle.CHANGES_FIRST
     assert sizes == [1] * 10
     await other.ask([pb.Request(seq=at, unlink=pb.Unlink(parent=other.root, name=b"none")) for at in range(1, 200)])
-    assert live(site, other).stream.lane.conduct.changes_max > 2 * conduct.CHANGES_FIRST
+    assert live(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
 
 
 async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
