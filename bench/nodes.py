@@ -48,7 +48,7 @@ class OneNode:
         self._home.mkdir(parents=True)
         read_fd, write_fd = os.pipe()
         runner = ["-m", "cProfile", "-o", str(self._profile)] if self._profile else []
-        command = [sys.executable, *runner, "-m", "keelfs.metaserver.server", "--data", str(self._home / "meta")]
+        command = [sys.executable, *runner, "-m", "keelfs.metaserver", "--data", str(self._home / "meta")]
         command += ["--ready-fd", str(write_fd), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
         command += [] if self._changelog else ["--changelog-size", "0"]
         with open(self._home / "server.log", "ab") as log:

@@ -1,4 +1,7 @@
-"""The metadata server: stores and replicates the state machine (keelfs/core), and serves it to clients."""
+"""The metadata server: stores and replicates the state machine (keelfs/core), and serves it to clients.
+
+Its folders are layers, and server.py connects them. docs/ARCHITECTURE.md lists them, and pyproject.toml has the contract.
+"""
 
 import os
 

@@ -1,20 +1,17 @@
 """The composition root: opens the store and the log, connects the components, serves, and shuts down cleanly.
 
-This is the only file that knows every concrete class.
-
 Startup: validate the configuration, open the store (this fails if another server uses it), bind the ports, replay the log,
 serve. Health checks are answered as soon as the ports are bound, and report SERVING only once the state is recovered.
 
 Shutdown: hand over leadership, refuse new work, answer accepted operations, end the streams, stop the log, write a last
 checkpoint, close.
 
-A single node leads from startup to shutdown. A node of a cluster serves clients while it leads (leadership.py), and
+A single node leads from startup to shutdown. A node of a cluster serves clients while it leads (leader/leadership.py), and
 administration always.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import errno
@@ -28,7 +25,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import uvloop
@@ -37,7 +33,7 @@ from keelfs.base import descriptor_limit
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
-from keelfs.base.log import configure_logs, get_logger
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.errors import CorruptState
@@ -72,13 +68,13 @@ from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos.latency import Durations
-from keelfs.raft.api import ClusterControl, StateMachine
+from keelfs.raft.api import StateMachine
 from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Member
 
 if TYPE_CHECKING:
-    from keelfs.tls.contexts import TlsFiles
+    pass
 
 #: Serves the metrics of a server while the context lasts.
 Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
@@ -136,6 +132,8 @@ class Server:
         self._recovered = False
         self._role_change = asyncio.Event()
         self._ready = Ready("", "")
+
+        # The state, and the log that changes it.
         self.store: Final = self._open_store()  # the applied state, for reading: only the log changes it
         self._time = NodeTime(partial(machine.last_time, self.store))
         self._changelog = changelog = self._open_changelog()
@@ -147,9 +145,12 @@ class Server:
             changelog=changelog,
             waived=waivers.load(config.data_dir),
             on_applied=self._checkpointer.nudge,
+            on_marked=self._on_marked,
             may_pause=True,
         )
         self._replicator, self._cluster = make_replication(config, self._applier)
+
+        # What the node does while it leads.
         trust = Trust(config.tls, self._time.earliest_s)
         self.policy: Final = Policy(self.store, self._node_names, self._time.earliest_s, self._time.latest_s, trust=trust)
         self.resources = resources = self._resources()
@@ -157,7 +158,16 @@ class Server:
         self._verification: SelfVerification | None = None
         if self._cluster is not None:
             self._cluster.on_leading = self._leadership.switch
-            self._verification = self._self_verification(self._cluster)
+            self._verification = SelfVerification(
+                self._applier,
+                self._cluster,
+                config.name,
+                lambda: self.leader_state is not None,
+                random.Random(),
+                config.verify_interval_s,
+            )
+
+        # The services of the admin port, and the ports.
         self._health = Health()
         local = NodeState(config.data_dir, self._applier, self._cluster, lambda: self._replicator.identity)
         self.admin: Final = AdminService(resources, self._leadership, local)
@@ -219,7 +229,7 @@ class Server:
             time=self._time,
             in_cluster=self._cluster is not None,
             is_shared=lambda index: self._cluster is None or self._cluster.shared_index() >= index,
-            on_damage=lambda: self._verification.hurry() if self._verification is not None else None,
+            on_damage=self._on_damage,
             addresses=self._addresses,
             members=self._members,
             cluster_id=lambda: self.cluster_id,
@@ -227,19 +237,6 @@ class Server:
             position=lambda: self._changelog.hurry() if self._changelog is not None else 0,
             syncs=lambda: Durations(self._replicator.counters.counts[:], self._replicator.counters.seconds),
         )
-
-    def _self_verification(self, cluster: ClusterControl) -> SelfVerification:
-        config = self.config
-        made = SelfVerification(
-            self._applier,
-            cluster,
-            config.name,
-            lambda: self.leader_state is not None,
-            random.Random(),
-            config.verify_interval_s,
-        )
-        self._applier.on_marked = made.marked
-        return made
 
     # --- lifecycle ---
 
@@ -251,7 +248,7 @@ class Server:
         self._checkpointer.start()
         await self._replicator.start()
         self._recovered = True
-        self._check_seat()
+        self._check_membership()
         if self._replicator.status().index_last:
             self.resources.restart.found_state(next_slice(self.store))
         if self.config.statistics:
@@ -273,7 +270,7 @@ class Server:
         _log.info("serving", listen=ready.listen, admin=ready.admin, data=str(self.config.data_dir))
         return ready
 
-    def _check_seat(self) -> None:
+    def _check_membership(self) -> None:
         """Check that the cluster knows this directory under the configured name. Raises ServerError."""
         if self._cluster is None:
             return
@@ -309,7 +306,7 @@ class Server:
             if self._cluster is not None:
                 self._cluster.abstain()  # the next leader may stop as well, and hand over to this node
             await self._hand_over()
-            await self._answer_what_was_taken()
+            await self._drain_writes()
         self._leadership.close()
         await self._leadership.stopped()
         self._feed.close()
@@ -336,7 +333,7 @@ class Server:
         except (ReplicationError, TimeoutError) as error:
             _log.warning("leadership could not be transferred; the others elect", reason=str(error) or "no answer in time")
 
-    async def _answer_what_was_taken(self) -> None:
+    async def _drain_writes(self) -> None:
         leader_state = self.leader_state
         if leader_state is not None:
             with contextlib.suppress(TimeoutError):
@@ -400,6 +397,14 @@ class Server:
     async def _tell_health(self) -> None:
         await self._health.tell(clients=self.leader_state is not None, admin=health.is_close(self._replicator.status()))
 
+    def _on_marked(self, index: int, payload: bytes) -> None:
+        if self._verification is not None:
+            self._verification.marked(index, payload)
+
+    def _on_damage(self) -> None:
+        if self._verification is not None:
+            self._verification.hurry()
+
     def _on_durable(self, index: int) -> None:
         if self._recovered:
             self._replicator.trim(index)
@@ -447,72 +452,3 @@ def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None, me
     gc.set_threshold(20_000, 20, 50)
     with WATCHDOG.watching():
         return uvloop.run(run_server(config, ready, metrics))
-
-
-def _announce(ready_fd: int | None, addresses: Ready) -> None:
-    """Write one line with the server's addresses to `ready_fd`."""
-    if ready_fd is not None:
-        os.write(ready_fd, f"ready {addresses.listen} {addresses.admin}\n".encode("ascii"))
-        os.close(ready_fd)
-
-
-def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
-    """The options of `python -m keelfs.metaserver.server`, for tests and service managers; people use `keelfs server`.
-    Returns the
-    config, and the file descriptor that gets a line when the server answers. Raises ServerError, SystemExit."""
-    parser = argparse.ArgumentParser(
-        prog="metaserver", description="KeelFS metadata server", argument_default=argparse.SUPPRESS
-    )
-    option = parser.add_argument  # `dest` is a field of ServerConfig, which has the defaults
-    option("--data", dest="data_dir", type=Path, required=True, metavar="DATA", help="data directory")
-    option("--listen", help="host:port for clients")
-    option("--admin", help="host:port for administration")
-    option("--name", help="this node's name in its cluster")
-    option("--peer", dest="peer_listen", metavar="ADDRESS", help="host:port for the other nodes of the cluster")
-    for whom in ("client", "admin", "peer"):
-        option(f"--advertise-{whom}", metavar="ADDRESS", help="address announced to others")
-    for what, meaning in (("ca", "certificate of the CA"), ("cert", "this node's certificate"), ("key", "its key")):
-        option(f"--tls-{what}", default=None, metavar="FILE", help=f"PEM file: {meaning}")
-    option("--insecure", action="store_true", help="allow plaintext beyond this machine")
-    option("--session-ttl", dest="session_ttl_s", type=float, metavar="SECONDS")
-    option("--delete-delay", dest="delete_delay_s", type=float, metavar="SECONDS")
-    option("--verify-interval", dest="verify_interval_s", type=float, metavar="SECONDS")
-    option("--log-segment", dest="log_segment_bytes", type=int, metavar="BYTES")
-    option("--log-retain", dest="log_retain_bytes", type=int, metavar="BYTES")
-    option("--changelog-size", dest="changelog_bytes", type=int, metavar="BYTES")
-    option("--changelog-keep", dest="changelog_keep_s", type=float, metavar="SECONDS")
-    option("--mirror-retention", dest="mirror_retention_s", type=float, metavar="SECONDS")
-    option("--ready-fd", type=int, default=None, help="file descriptor that gets a line when the server answers")
-    given = vars(parser.parse_args(argv))
-    ready_fd = given.pop("ready_fd")
-    tls = tls_files(given.pop("tls_ca"), given.pop("tls_cert"), given.pop("tls_key"))
-    return ServerConfig(tls=tls, **given), ready_fd
-
-
-def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | None:
-    """All three or none. Raises ServerError."""
-    if ca and cert and key:
-        from keelfs.tls.contexts import TlsFiles
-
-        return TlsFiles(ca, cert, key)
-    missing = [option for option, path in (("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)) if not path]
-    if len(missing) < 3:
-        raise ServerError(
-            f"TLS needs all of --tls-ca, --tls-cert and --tls-key; missing: {', '.join(missing)}", ServerExitCode.CONFIG
-        )
-    return None
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run the server from the command line."""
-    configure_logs("info", "console", None)
-    try:
-        config, ready_fd = parse(argv)
-        return serve(config, partial(_announce, ready_fd))
-    except ServerError as error:
-        print(f"metaserver: {error}", file=sys.stderr)
-        return error.exit_code
-
-
-if __name__ == "__main__":
-    sys.exit(main())

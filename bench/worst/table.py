@@ -21,7 +21,7 @@ from keelfs.core.inode import acl
 from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
 from keelfs.core.ops.repair import digest
-from keelfs.metaserver.admin import quota_admin, trash_admin
+from keelfs.metaserver.admin import summaries, trash_admin
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
@@ -416,7 +416,7 @@ WORST: Final[dict[str, Row]] = {
     ),
     "Admin.GetQuota": _once("Admin.GetQuota", lambda w: {"volume": VOLUME, "number": w.bottom}),
     "Admin.ListQuotas": _in_volume("Admin.ListQuotas", all=True),
-    "Admin.Summary": _in_volume("Admin.Summary", depth=quota_admin.DEPTH_MAX, entries=quota_admin.ENTRIES_MAX),
+    "Admin.Summary": _in_volume("Admin.Summary", depth=summaries.DEPTH_MAX, entries=summaries.ENTRIES_MAX),
     "Admin.GetVolume": _in_volume("Admin.GetVolume", "name"),
     **_rows("Admin.SetVolume SetVolume", _in_volume("Admin.SetVolume", "name", settings_json='{"trash_days": 2}')),
     **_rows("Admin.AddGrant AddGrant Admin.RevokeGrant RevokeGrant", _grants),

@@ -1,1 +1,4 @@
-"""What a cluster is doing: counts, the reports of mounts, hints, and the Activity service. No part of the state."""
+"""Counters, samples and histories of what a cluster is doing. They are no part of the state.
+
+serving/leader_activity.py feeds them, and admin/activity_service.py reports them.
+"""

@@ -21,9 +21,9 @@ from keelfs.metaserver.activity import directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
 from keelfs.metaserver.admin import hints
+from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.hints import Seen
-from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState

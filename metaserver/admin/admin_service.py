@@ -2,7 +2,7 @@
 
 Changes are made by the leader. Every node of a cluster answers reads, from a state that includes everything acknowledged before
 the call. Calls about the cluster itself are in cluster_admin.py. Refusals are raised as exceptions and converted to a gRPC
-status in one place (refusals.py).
+status in one place (base_service.py).
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
 from keelfs.metaserver.activity.usage import usage_of
-from keelfs.metaserver.admin import inode_info, quota_admin, recent_trash, status, trash_admin
+from keelfs.metaserver.admin import inode_info, recent_trash, status, summaries, trash_admin
+from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
-from keelfs.metaserver.admin.refusals import answering, streaming
 from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -306,9 +306,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._reported(request.volume, call)
         inode, scope = self._seen(request, call)
         hides = scope is not None and scope.limits_users and inode.is_dir and request.depth > 0
-        reply = await quota_admin.summary(
-            self._txn, inode.ino, 0 if hides else request.depth, request.entries, call.entries_max
-        )
+        reply = await summaries.summary(self._txn, inode.ino, 0 if hides else request.depth, request.entries, call.entries_max)
         reply.total_only = hides
         return reply
 

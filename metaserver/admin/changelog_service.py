@@ -15,9 +15,9 @@ from typing import Final
 from keelfs.core import machine, reads
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.change_descriptions import Describer, Wanted
-from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory, Piece

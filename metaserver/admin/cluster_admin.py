@@ -20,8 +20,8 @@ from keelfs.core import entry as ops
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import formats
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.refusals import AdminPortService, answering, streaming
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.node_state import NodeState

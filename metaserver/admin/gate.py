@@ -24,9 +24,9 @@ from keelfs.base.log import get_logger
 from keelfs.core.access.grant import Grant, Role
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.admin.base_service import AdminPortService, abort
 from keelfs.metaserver.admin.call import Call, Connection
 from keelfs.metaserver.admin.call_rules import RULES, VISITS, authorize, authorize_visit
-from keelfs.metaserver.admin.refusals import AdminPortService, abort
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership

@@ -16,8 +16,8 @@ from keelfs.core.cluster import mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.admin import status
+from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.resources import ServerResources

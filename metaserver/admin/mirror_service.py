@@ -12,8 +12,8 @@ from keelfs.core import entry as ops
 from keelfs.core import machine, reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.cluster import chosen, claims, mirror, succession
+from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.refusals import AdminPortService, answering
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState

@@ -1,1 +1,4 @@
-"""The changelog: what every applied entry did, kept for a while and streamed to followers (docs/reference/changelog.md)."""
+"""The changelog: what every applied entry did, in files beside the state (docs/reference/changelog.md).
+
+admin/changelog_service.py streams it to mirrors and programs.
+"""

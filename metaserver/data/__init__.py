@@ -1,1 +1,3 @@
-"""What the leader does for mounts without keys of the bucket (docs/internals/objects.md, "Presigned URLs")."""
+"""What the leader does about file data: it signs URLs and deletes objects for mounts without keys, watches who owns each store,
+and keeps the members of cache groups (docs/internals/objects.md).
+"""

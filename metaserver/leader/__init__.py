@@ -1,1 +1,4 @@
-"""What a node does while it leads: writes to the log, and the work that follows from the state."""
+"""One leadership: when it begins and ends (leadership.py), and how its components are connected (leader_state.py).
+
+Only wiring belongs here. The work is in the folders below.
+"""

@@ -1,1 +1,1 @@
-"""The ports of a server: limits on connections, and the protocols of each port."""
+"""The ports of a server: listening, TLS, limits on connections, and framing. serving/ and admin/ handle what arrives."""

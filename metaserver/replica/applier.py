@@ -108,6 +108,7 @@ class Applier:
         changelog: Changelog | None = None,
         waived: Collection[int] = (),
         on_applied: Callable[[], None] = lambda: None,
+        on_marked: Callable[[int, bytes], None] = lambda index, payload: None,
         may_pause: bool = False,
     ) -> None:
         """`paused`: a context manager that holds back checkpoints; it and `overloaded` belong to the Checkpointer. `changelog`:
@@ -117,7 +118,7 @@ class Applier:
         self._may_pause = may_pause
         self._unfinished: Application | None = None
         self.observers: Observers | None = None
-        self.on_marked: Callable[[int, bytes], None] = lambda index, payload: None
+        self._on_marked = on_marked
         self._on_applied = on_applied
         self.last_wall_ns = 0  # the time of day of the last entry that this process has applied
         self._waived = waived
@@ -205,7 +206,7 @@ class Applier:
             self._marks.refuse(index, str(error))
         else:
             self._marks.add(view)
-        self.on_marked(index, payload)
+        self._on_marked(index, payload)
 
     async def state_digest(self, index: int) -> StateDigest:
         """The digest of the whole state at the marker `index`. Waits until the marker is applied and the digest is computed, so

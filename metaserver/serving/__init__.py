@@ -1,1 +1,6 @@
-"""The way of a client's request through the leader, from its frame to its answer."""
+"""The way of a client's request through the leader:
+
+session_streams.py   takes the frames of all streams; attachments.py handles the first one
+requests.py          checks each request, and sends a change to the log
+queries.py           answers a read; a new kind of read is a row of QUERIES
+"""

@@ -1,1 +1,4 @@
-"""Sessions of mounts: their streams, what they hold open and have cached, and how their requests are answered."""
+"""The leader's tables of sessions and streams: what each has open, cached, locked and reserved, and its share of the time.
+
+serving/ handles the requests that use them.
+"""

@@ -1,5 +1,6 @@
 """Where the metadata state is kept: the ordered map under the state machine, and its way to the disk.
 
+pairs         keys and values
 overlay       one layer of changes in memory
 lmdb_store    the durable bottom layer; with data_file, incoming and lmdb_errors all that knows lmdb
 layered       the layers as one map: what `apply` and the queries work on

@@ -10,7 +10,7 @@ import pytest
 from keelfs.core.access.grant import Role
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.admin import call_rules, gate, quota_admin, recent_trash
+from keelfs.metaserver.admin import call_rules, gate, recent_trash, summaries
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from tests.access.admin_calls import METHODS, is_denied, line, outcome_of
@@ -106,7 +106,7 @@ async def test_pages_ask_no_mount_for_its_changes_and_list_no_sessions(site, mon
 
 async def test_a_page_reads_only_a_part_of_a_huge_directory(site, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.admin.call.POLLING_ENTRIES", 4)
-    monkeypatch.setattr(quota_admin, "PAGE", 2)
+    monkeypatch.setattr(summaries, "PAGE", 2)
     peer = await site.admin.peer()
     for number in range(10):
         await mkdir(peer, peer.root, b"d%d" % number)

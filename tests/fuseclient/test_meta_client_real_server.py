@@ -39,7 +39,7 @@ class Server:
         self._process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
-            "keelfs.metaserver.server",
+            "keelfs.metaserver",
             *("--data", str(self._data), "--listen", self.listen, "--admin", self.admin, "--ready-fd", str(write)),
             pass_fds=[write],
             stderr=asyncio.subprocess.DEVNULL,

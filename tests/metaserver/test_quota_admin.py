@@ -102,7 +102,7 @@ async def test_a_tree_that_is_being_removed_has_no_path(tmp_path):
 
 
 async def test_a_summary_shows_the_largest_and_the_rest_as_one(tmp_path, monkeypatch):
-    monkeypatch.setattr("keelfs.metaserver.admin.quota_admin.PAGE", 3)
+    monkeypatch.setattr("keelfs.metaserver.admin.summaries.PAGE", 3)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         big = await mkdir(peer, b"big")

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from keelfs.base.exit_codes import ServerExitCode
+from keelfs.metaserver.__main__ import parse, tls_files
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica.replication import replication_for
-from keelfs.metaserver.server import parse, tls_files
 from keelfs.tls.contexts import TlsFiles
 
 TLS = TlsFiles("ca.crt", "n1.crt", "n1.key")

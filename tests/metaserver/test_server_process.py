@@ -21,12 +21,12 @@ from tests.waiting import let_pass_async
 
 
 class Process:
-    """`python -m keelfs.metaserver.server` on a data directory."""
+    """`python -m keelfs.metaserver` on a data directory."""
 
     def __init__(self, data, *extra, descriptors=None):
         read_fd, write_fd = os.pipe()
         limited = ["sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "sh"] if descriptors else []
-        command = [*limited, sys.executable, "-m", "keelfs.metaserver.server", "--data", str(data), "--ready-fd", str(write_fd)]
+        command = [*limited, sys.executable, "-m", "keelfs.metaserver", "--data", str(data), "--ready-fd", str(write_fd)]
         addresses = ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
         self.process = subprocess.Popen([*command, *addresses, *extra], pass_fds=(write_fd,), stderr=subprocess.PIPE, text=True)
         os.close(write_fd)

@@ -1,0 +1,87 @@
+"""`python -m keelfs.metaserver`: a server without the command line, for tests and benchmarks. People use `keelfs server`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from keelfs.base.exit_codes import ServerExitCode
+from keelfs.base.log import configure_logs
+from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.port.ports import Ready
+from keelfs.metaserver.server import serve
+
+if TYPE_CHECKING:
+    from keelfs.tls.contexts import TlsFiles
+
+
+def _announce(ready_fd: int | None, addresses: Ready) -> None:
+    """Write one line with the server's addresses to `ready_fd`."""
+    if ready_fd is not None:
+        os.write(ready_fd, f"ready {addresses.listen} {addresses.admin}\n".encode("ascii"))
+        os.close(ready_fd)
+
+
+def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
+    """The config, and the file descriptor that gets a line when the server answers. Raises ServerError, SystemExit."""
+    parser = argparse.ArgumentParser(
+        prog="metaserver", description="KeelFS metadata server", argument_default=argparse.SUPPRESS
+    )
+    option = parser.add_argument  # `dest` is a field of ServerConfig, which has the defaults
+    option("--data", dest="data_dir", type=Path, required=True, metavar="DATA", help="data directory")
+    option("--listen", help="host:port for clients")
+    option("--admin", help="host:port for administration")
+    option("--name", help="this node's name in its cluster")
+    option("--peer", dest="peer_listen", metavar="ADDRESS", help="host:port for the other nodes of the cluster")
+    for whom in ("client", "admin", "peer"):
+        option(f"--advertise-{whom}", metavar="ADDRESS", help="address announced to others")
+    for what, meaning in (("ca", "certificate of the CA"), ("cert", "this node's certificate"), ("key", "its key")):
+        option(f"--tls-{what}", default=None, metavar="FILE", help=f"PEM file: {meaning}")
+    option("--insecure", action="store_true", help="allow plaintext beyond this machine")
+    option("--session-ttl", dest="session_ttl_s", type=float, metavar="SECONDS")
+    option("--delete-delay", dest="delete_delay_s", type=float, metavar="SECONDS")
+    option("--verify-interval", dest="verify_interval_s", type=float, metavar="SECONDS")
+    option("--log-segment", dest="log_segment_bytes", type=int, metavar="BYTES")
+    option("--log-retain", dest="log_retain_bytes", type=int, metavar="BYTES")
+    option("--changelog-size", dest="changelog_bytes", type=int, metavar="BYTES")
+    option("--changelog-keep", dest="changelog_keep_s", type=float, metavar="SECONDS")
+    option("--mirror-retention", dest="mirror_retention_s", type=float, metavar="SECONDS")
+    option("--ready-fd", type=int, default=None, help="file descriptor that gets a line when the server answers")
+    given = vars(parser.parse_args(argv))
+    ready_fd = given.pop("ready_fd")
+    tls = tls_files(given.pop("tls_ca"), given.pop("tls_cert"), given.pop("tls_key"))
+    return ServerConfig(tls=tls, **given), ready_fd
+
+
+def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | None:
+    """All three or none. Raises ServerError."""
+    if ca and cert and key:
+        from keelfs.tls.contexts import TlsFiles
+
+        return TlsFiles(ca, cert, key)
+    missing = [option for option, path in (("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)) if not path]
+    if len(missing) < 3:
+        raise ServerError(
+            f"TLS needs all of --tls-ca, --tls-cert and --tls-key; missing: {', '.join(missing)}", ServerExitCode.CONFIG
+        )
+    return None
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the server from the command line."""
+    configure_logs("info", "console", None)
+    try:
+        config, ready_fd = parse(argv)
+        return serve(config, partial(_announce, ready_fd))
+    except ServerError as error:
+        print(f"metaserver: {error}", file=sys.stderr)
+        return error.exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())
