@@ -99,6 +99,8 @@ class Admission:
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
             return False
+        # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
+        # are awaited only once, or busy leaseholders would hold the request back forever.
         wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)
         if not wanted and sums_up and not reported:
             leaseholders = table.leaseholders_near(stream.volume, _tops(stream))

@@ -267,7 +267,7 @@ class _Client(_Side):
             self.data_received(early)
 
     def data_received(self, data: bytes) -> None:
-        if self._early is not None:
+        if self._early is not None:  # nowhere to forward it yet; pausing bounds the buffer to one read
             self._early += data
             self.pause()
             if self._reaching is None:
@@ -292,6 +292,7 @@ class _Client(_Side):
             self._port.refused(self._opening.peer, "its identity has too many bytes of unfinished requests")
             self.abort()
             return
+        # Only a whole request proves a real client. Until then, the connection has a time limit and can be displaced.
         if self._heads.begun and self._timer is not None:
             self._stop_timer()
             self._opening.settled()

@@ -56,6 +56,8 @@ class RequestHeads:
 
     def passable(self, data: bytes) -> bytes:
         """Process received data, and return the part that may be forwarded. Raises BadHead."""
+        # Frames without a head pass as they arrive, so large messages are never buffered here. A head is held back until it is
+        # whole, because gRPC must not see any part of a bad one.
         if len(data) < self._ahead:
             self._ahead -= len(data)
             return data
@@ -78,9 +80,10 @@ class RequestHeads:
         return data[:at]
 
     def _count(self, header: bytes, size: int, *, is_whole: bool) -> None:
+        """Count a frame against its request. A request that ends with a partial frame counts until that has arrived."""
         kind, stream = header[3], bytes([header[5] & 0x7F]) + header[6:]
         if kind in (_DATA, _HEADERS):
-            size = HEAD_BYTES_MAX if kind == _HEADERS else size
+            size = HEAD_BYTES_MAX if kind == _HEADERS else size  # a short head can decode to this much
             self._unfinished[stream] = self._unfinished.get(stream, 0) + size
             self.unfinished_bytes += size
         if kind == _RST_STREAM or (kind in (_DATA, _HEADERS) and header[4] & _END_STREAM):
@@ -110,6 +113,7 @@ class RequestHeads:
         return None
 
     def _check(self, block: bytes) -> None:
+        """HPACK keeps a table across the heads of a connection, so each head must be decoded exactly once, and in order."""
         try:
             head = self._decoder.decode(block, raw=True)
         except HPACKError as error:

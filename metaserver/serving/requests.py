@@ -111,6 +111,7 @@ class Requests:
             self._streams.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
 
     def _carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool) -> None:
+        # This loop runs for every request of every mount, so it looks up what it can only once.
         changes, queries, barrier = wire.CHANGES, self._queries, stream.barrier
         waiting: Reads = []
         may_wait = self._admission.concerns(stream)
@@ -121,6 +122,7 @@ class Requests:
                 return  # the client asks again on another stream
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
+            # `is_tight` is the cheap half of `may_write`. The rest of the frame waits as a whole, to keep its order.
             is_tight = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
             if clock() > lane.ends_s or (is_tight and not lane.may_write):
                 rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported=reported)
@@ -131,7 +133,7 @@ class Requests:
                 if self._is_refused(session, stream, request, kind):
                     continue
                 raw = request.SerializeToString()  # the guard may have altered it
-            if is_change and request.at_ns:
+            if is_change and request.at_ns:  # made under a lease; waiting for a recall would reorder the journal
                 self._journaled(session, stream, request, kind, raw)
             elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
                 continue

@@ -277,6 +277,8 @@ class SessionStreams:
             lane, began_s = stream.lane, session.heard_s
             frame = wire.decode_frame(raw)
             self._hear(session, stream, frame)
+            # A frame without work is free at a modest rate. Any other runs at once if its identity has time left in its turn,
+            # and otherwise waits in the lane. `_hear` came first, so a busy identity loses no lease by waiting.
             has_work = frame.requests or frame.released or frame.opened or frame.returned or stream in self._forwarded
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
@@ -327,6 +329,7 @@ class SessionStreams:
         self._streams.discard(stream)
         self._budgets.leave(stream)
         left_s = stream.lease_ends_s - self._resources.clock()
+        # The client may not have noticed the end, and use its caches until its lease is over. So changes must still wait for it.
         if stream.acknowledges and left_s > 0 and not stream.detaching:
             self._former.setdefault(session.id, set()).add(stream)
             asyncio.get_running_loop().call_later(left_s, self._forget, stream)
