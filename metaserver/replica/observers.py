@@ -1,9 +1,9 @@
 """Who is notified of applied operations.
 
-While this node leads, its tables of sessions, open files and caches (leader_state.py) must follow the state exactly. So they
-are updated from the applied entries, in index order, inside `Applier.apply` and before any answer is sent. Proposals would not
-be sufficient: one whose outcome was reported as unknown may still be applied. Followers have no observers. An exception in an
-observer stops the replicator like one in `apply`, because the tables can no longer be trusted.
+While this node leads, its tables of sessions, open files and caches (leader/leader_state.py) must follow the state exactly. So
+they are updated from the applied entries, in index order, inside `Applier.apply` and before any answer is sent. Proposals would
+not be sufficient: one whose outcome was reported as unknown may still be applied. Followers have no observers. An exception in
+an observer stops the replicator like one in `apply`, because the tables can no longer be trusted.
 """
 
 from __future__ import annotations

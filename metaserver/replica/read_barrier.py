@@ -28,8 +28,8 @@ class NoQuorum(OutcomeUnknown):
 
 
 class Barrier:
-    """The read barrier of one leadership (leader_state.py). Use it on the event loop only. `on_fatal` is called with a bug in a
-    callback."""
+    """The read barrier of one leadership (leader/leader_state.py). Use it on the event loop only. `on_fatal` is called with a
+    bug in a callback."""
 
     def __init__(
         self, confirm: Callable[[Done], None], on_fatal: Callable[[BaseException], None], *, wait_max_s: float

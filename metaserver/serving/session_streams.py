@@ -1,7 +1,7 @@
 """Handles the frames of client streams while this node leads.
 
 attachments.py handles the first frame, and requests.py the requests of the others. There is one object per leadership
-(leader_state.py), and its streams end with it. A late answer only sees the old tables and does no harm.
+(leader/leader_state.py), and its streams end with it. A late answer only sees the old tables and does no harm.
 
 Frames are decoded here, so that an invalid one ends its own stream with a clear status.
 
@@ -329,7 +329,7 @@ class SessionStreams:
         self._streams.discard(stream)
         self._budgets.leave(stream)
         left_s = stream.lease_ends_s - self._resources.clock()
-        # The client may not have noticed the end, and use its caches until its lease is over. So changes must still wait for it.
+        # The client may not have noticed the end, and use its caches until its lease is over. So changes still wait for it.
         if stream.acknowledges and left_s > 0 and not stream.detaching:
             self._former.setdefault(session.id, set()).add(stream)
             asyncio.get_running_loop().call_later(left_s, self._forget, stream)

@@ -58,7 +58,7 @@ class Pool:
 
 
 class Reservations:
-    """All quota reservations. One object per leadership (leader_state.py)."""
+    """All quota reservations. One object per leadership (leader/leader_state.py)."""
 
     def __init__(
         self,

@@ -32,7 +32,7 @@ class Part(NamedTuple):
 
 
 class SessionLimit(NamedTuple):
-    """At most `most` of the sessions for which `counts` is true. `whose` is for messages."""
+    """At most `most` of the sessions for which `counts` is true. `whose`: the name in messages."""
 
     most: int
     counts: Callable[[Occupant], bool]
