@@ -27,8 +27,8 @@ import pytest
 ROOT: Final = Path(__file__).resolve().parent.parent
 #: More than there are cores, because many tests mostly wait: for elections, leases and timeouts.
 WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
-#: The run is stuck when no worker has reported anything for this long.
-STUCK_S: Final = 600
+#: The run is stuck when no worker has reported anything for longer than any test's own time limit.
+STUCK_S: Final = 1000
 
 _OPTIONS: Final = (
     *("-m", "not soak", "--hypothesis-profile=ci", "--durations=15"),
@@ -47,8 +47,9 @@ class Watchdog:
     def __init__(self, folder: Path) -> None:
         signal.signal(signal.SIGALRM, lambda *_: sweep(folder, f"no progress for {STUCK_S} s"))
 
-    def pytest_runtest_logreport(self) -> None:
-        signal.alarm(STUCK_S)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if hasattr(report, "node"):  # from a worker; without workers, the timer belongs to pytest-timeout
+            signal.alarm(STUCK_S)
 
 
 def isolate() -> None:
