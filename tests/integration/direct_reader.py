@@ -54,6 +54,7 @@ class DirectReader:
             if answer.errno:
                 assert answer.errno == errno.ENOENT, answer
                 self.stale.append(done - 1)
+            await let_pass_async(0.002, "still several reads for each file")
 
     def more(self, count: int) -> None:
         """Wait for so many more answers."""

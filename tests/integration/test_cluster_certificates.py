@@ -91,7 +91,7 @@ def exchanging(here: Path, there: Path) -> Iterator[None]:
 
     def work() -> None:
         with here.open("wb", buffering=0) as file:
-            while not stop.is_set():
+            while not stop.wait(0.02):
                 os.pwrite(file.fileno(), data := os.urandom(100_000), 0)
                 os.fsync(file.fileno())
                 assert there.read_bytes() == data
