@@ -13,9 +13,10 @@ import pytest
 from fake_meta_service import ROOT, FakeMeta, Stream, attr, getattr_of, mkdir, silent
 
 from keelfs.base.errors import ClientError, FsError, Refusal
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.session.id_ranges import IdRanges
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.redial import GROWTH, Backoff
+from keelfs.client.session.redial import AFTER_LOSS
 from keelfs.client.session.sender import HOLD_BACK_S
 from keelfs.client.session.session import Limits
 from keelfs.client.session.slice_service import MetaSliceService
@@ -315,7 +316,7 @@ async def test_the_client_waits_out_a_restart_with_growing_waits(
     await service.start()
     await future
     assert [name for _, _, name in service.applied] == [b"a", b"b"]
-    backoff = Backoff(random.Random(1), growth=GROWTH)
+    backoff = Backoff(AFTER_LOSS, rng=random.Random(1))
     assert clock.slept == [backoff.next() for _ in clock.slept]
 
 
@@ -367,13 +368,13 @@ async def test_a_peer_that_falls_silent_is_found_out(service: FakeMeta, clock: M
 
 
 def test_backoff_is_immediate_first_then_grows_to_its_cap() -> None:
-    backoff = Backoff(random.Random(0), 0.1, 1.0)
+    backoff = Backoff(RetryPolicy(0.1, 1.0, jitter=0.5, immediate=1), rng=random.Random(0))
     waits = [backoff.next() for _ in range(8)]
     assert waits[0] == 0.0
     assert all(0.5 * top <= wait <= top for wait, top in zip(waits[1:], (0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0), strict=True))
     backoff.reset()
     assert backoff.next() == 0.0
-    assert Backoff(random.Random(0), 0.1, 1.0, at_once=False).next() > 0
+    assert Backoff(RetryPolicy(0.1, 1.0, jitter=0.5)).next() > 0
 
 
 # --- the end of a session ---

@@ -33,6 +33,7 @@ from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.pidfd import pidfd_open
+from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
 from keelfs.objects.volume_settings import VolumeSettings
@@ -41,7 +42,7 @@ LEADER_S: Final = 30.0
 JOIN_S: Final = 60.0
 _POLL_S: Final = 0.1
 _LOOK_S: Final = 1.0
-_BACKOFF_S: Final = (1.0, 30.0)
+_RESTART: Final = RetryPolicy(1.0, 30.0)
 _SETTLED_S: Final = 60.0  # a node that has run for this long restarts after the shortest delay
 
 
@@ -69,7 +70,7 @@ class Supervisor:
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         self._mount: subprocess.Popen[bytes] | None = None
         self._started_at: dict[str, float] = {}
-        self._delay_s: dict[str, float] = {}
+        self._backoffs: dict[str, Backoff] = {}
         self._due_at: dict[str, float] = {}
 
     # --- starting
@@ -244,7 +245,7 @@ class Supervisor:
         alive = f"{len(local_plan.running(self.plan))} of {len(self.plan.nodes)} nodes run"
         if self._restart:
             if time.monotonic() - self._started_at[name] > _SETTLED_S:
-                self._delay_s.pop(name, None)
+                self._backoffs.pop(name, None)
             delay = self._restart_later(name)
             self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. It restarts in {delay:g} s")
         else:
@@ -253,8 +254,7 @@ class Supervisor:
 
     def _restart_later(self, name: str) -> float:
         """Returns the delay, which doubles each time."""
-        delay = self._delay_s.get(name, _BACKOFF_S[0])
-        self._delay_s[name] = min(delay * 2, _BACKOFF_S[1])
+        delay = self._backoffs.setdefault(name, Backoff(_RESTART)).next()
         self._due_at[name] = time.monotonic() + delay
         return delay
 

@@ -21,12 +21,13 @@ from keelfs.base.clock import Clock
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.dialer import Dialer, Found, NotFound
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, LOST, RECONNECTED, SessionEvents
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
 from keelfs.client.session.receiver import FrameReceiver
-from keelfs.client.session.redial import GROWTH, Backoff
+from keelfs.client.session.redial import AFTER_DENIAL, AFTER_LOSS
 from keelfs.client.session.refusals import refusal
 from keelfs.client.session.sender import RequestSender
 from keelfs.client.session.session import Session
@@ -36,7 +37,6 @@ from keelfs.protocol.client_stream import ClientStream
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
 DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
-DENIED_WAITS_S: Final = (1.0, 10.0)  # the first and the longest wait after a denial
 
 _log = get_logger(__name__)
 
@@ -66,8 +66,8 @@ class Connector:
         self._clock = clock
         self._timeouts = timeouts
         self._attachment = Attachment()  # the last one
-        self._backoff = Backoff(rng, growth=GROWTH)
-        self._denied_backoff = Backoff(rng, *DENIED_WAITS_S, growth=GROWTH, at_once=False)
+        self._backoff = Backoff(AFTER_LOSS, rng=rng)
+        self._denied_backoff = Backoff(AFTER_DENIAL, rng=rng)
         self._denials = 0  # since the last stream
         self._complaint = ""  # the last message about certificates and similar problems
         self._complained_s = float("-inf")
@@ -193,7 +193,7 @@ class Connector:
         elif verdict is not None and failed.end is StreamEnd.STALLED:
             self._session.give_up(verdict.request, FsError(errno.EIO, str(verdict)))
             self._complain(failed)
-            await self._clock.sleep(DENIED_WAITS_S[0])
+            await self._clock.sleep(AFTER_DENIAL.first_s)
         elif verdict is not None and had_session:  # whatever the reason: first try to wake the session, then begin a new one
             (self._expire if self._session.is_dormant else self._become_dormant)(str(verdict))
         elif verdict is not None and verdict.end is not StreamEnd.SESSION_OVER:

@@ -12,15 +12,16 @@ import enum
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.retry import RetryPolicy
+
 if TYPE_CHECKING:
-    import random
     from collections.abc import Iterable, Sequence
 
     from keelfs.client.volume_url import Address
 
-FIRST_WAIT_S: Final = 0.05
-LONGEST_WAIT_S: Final = 1.0
 GROWTH: Final = 1.25  # so a client notices the end of an outage within a quarter of its duration
+AFTER_LOSS: Final = RetryPolicy(0.05, 1.0, growth=GROWTH, jitter=0.5, immediate=1)
+AFTER_DENIAL: Final = RetryPolicy(1.0, 10.0, growth=GROWTH, jitter=0.5)
 LEARNED_MAX: Final = 64
 TRIES_PER_ROUND: Final = 2  # of one address: a second one if another node names it as the leader meanwhile
 HINTS_PER_ROUND: Final = 8
@@ -31,38 +32,6 @@ PROBES_DENSE_TICKS: Final = 20  # every tick at first, while an election may be 
 PROBES_SPARSE_TICKS: Final = 10
 PING_TICKS: Final = 10
 LOST_TICKS: Final = 20
-
-
-class Backoff:
-    """Computes the waits between attempts. `at_once`: the first attempt does not wait."""
-
-    def __init__(
-        self,
-        rng: random.Random,
-        first_s: float = FIRST_WAIT_S,
-        longest_s: float = LONGEST_WAIT_S,
-        *,
-        growth: float = 2.0,
-        at_once: bool = True,
-    ) -> None:
-        self._rng = rng
-        self._first_s = first_s
-        self._longest_s = longest_s
-        self._growth = growth
-        self._fresh = -1 if at_once else 0
-        self._step = self._fresh
-
-    def next(self) -> float:
-        """Seconds to wait before the next attempt."""
-        step, self._step = self._step, self._step + 1
-        if step < 0:
-            return 0.0
-        longest: float = min(self._longest_s, self._first_s * self._growth ** min(step, 100))
-        return longest * self._rng.uniform(0.5, 1.0)
-
-    def reset(self) -> None:
-        """An attempt succeeded: start again with the shortest wait."""
-        self._step = self._fresh
 
 
 class Endpoints:
