@@ -239,10 +239,10 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
         raise _corrupt(f"inode {ino}", value)
     kind = mode & _TYPE
     if kind == _REG:
-        return Inode(ino, mode, uid, gid, nlink, size, volume, parent, 0, own, 0, at, mt, ct, bt, version, data, *rare)
+        return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, own, 0, at, mt, ct, bt, version, data, *rare)
     if kind == _DIR:
-        return Inode(ino, mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare)
-    return Inode(ino, mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
+        return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare)
+    return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
 
 
 # --- entries ----------------------------------------------------------------------------------------------------------

@@ -35,6 +35,7 @@ from keelfs.core.model import (
     XATTR_VALUE_MAX,
     ZEROS,
     Extent,
+    Ino,
     Inode,
     Limits,
 )
@@ -272,7 +273,7 @@ class _Batch:
             listed, access, default, attribute_bytes = self._put_attributes(ino, node)
             attributes = (listed, access, default, node.flags, attribute_bytes)
         # By position, as in inode_creation.new_inode: with names, a load would take a fifth longer.
-        fields = (ino, node.mode, node.uid, node.gid, nlink, size, self._volume, parent, rdev, allocated, cookie)
+        fields = (Ino(ino), node.mode, node.uid, node.gid, nlink, size, self._volume, parent, rdev, allocated, cookie)
         times = (node.atime_ns, node.mtime_ns, node.ctime_ns, node.btime_ns)
         return Inode(*fields, *times, version, version, *attributes)
 

@@ -16,7 +16,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.inode.inode_flags import inherited
 from keelfs.core.inode.permission import S_ISGID, keeps_setgid
-from keelfs.core.model import DEPTH_MAX, DIRECTORY_SIZE, FIRST_COOKIE, LINK_MAX, Inode
+from keelfs.core.model import DEPTH_MAX, DIRECTORY_SIZE, FIRST_COOKIE, LINK_MAX, Ino, Inode
 from keelfs.core.tree import directory, orphan_mark
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -114,7 +114,7 @@ def new_inode(
         nlink, size, cookie, data_version = 2, DIRECTORY_SIZE, FIRST_COOKIE, 0
     # By position, because with names this takes three times as long (test_core_codec.py guards the order).
     sizes = (size, volume, parent, rdev, 0, cookie)
-    return Inode(ino, mode, uid, gid, nlink, *sizes, now, now, now, now, version, data_version, 0, 0, 0, 0, 0)
+    return Inode(Ino(ino), mode, uid, gid, nlink, *sizes, now, now, now, now, version, data_version, 0, 0, 0, 0, 0)
 
 
 def _mode_in_setgid_directory(mode: int, gid: int, cred: Cred) -> int:
