@@ -4,7 +4,7 @@ The chain digest, which is compared with every acknowledgement, detects a node t
 detect a value that was damaged on disk. So the leader logs a marker every `interval_s`, plus or minus a quarter. Every node
 computes a digest of its whole state at the marker (about a second per million keys, in a worker thread) and reports it to the
 leader. A node that differs from a majority of the voters stops permanently (raft/consensus/state_reports.py and
-raft/offline/quarantine.py).
+raft/offline/diverged.py).
 
 `keelfs cluster verify` uses its own markers, which stop no node.
 """

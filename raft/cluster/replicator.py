@@ -46,7 +46,7 @@ from keelfs.raft.log.record import MARKER, PAYLOAD_MAX
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
 from keelfs.raft.membership import Member, Membership
-from keelfs.raft.offline import quarantine
+from keelfs.raft.offline import diverged
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
 from keelfs.tls.contexts import TlsFiles
@@ -141,7 +141,7 @@ class ClusterReplicator:
         """In a worker thread: a long log takes seconds to read."""
         disk, options = self._disk, self._options
         disk.make_directory(self._directory)
-        quarantine.require_open(disk, self._directory)
+        diverged.require_unmarked(disk, self._directory)
         identity = load_identity(disk, self._directory)
         if identity is None:
             raise LogCorrupt(_no_identity(disk, self._directory))
@@ -171,7 +171,7 @@ class ClusterReplicator:
             self.failed,
             on_leading=lambda leading: self.on_leading(leading),
             on_membership=transport.reconcile,
-            on_state_wrong=partial(quarantine.close, self._disk, self._directory),
+            on_state_wrong=partial(diverged.mark, self._disk, self._directory),
         )
         installer = ImageInstaller(state, raft_log, calls, driver, events)
         self._images = ImageTransfer(self._disk, self._directory, state, self.identity, options.name, installer)

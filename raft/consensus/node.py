@@ -477,7 +477,7 @@ class RaftNode(Replication):
         if self.raft_log.base_index < peer.next <= index and peer.may_send(self.flow, now):
             self._send_entries(token.sender, peer, now)  # they were held back
         if peer.commit_told < index:
-            self._send_sign(token.sender, peer, now)  # it must learn the commit index before it can serve the read
+            self._send_heartbeat(token.sender, peer, now)  # it must learn the commit index before it can serve the read
 
     def _reject_read(self, token: object) -> None:
         if isinstance(token, _Remote):

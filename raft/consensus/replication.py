@@ -142,7 +142,7 @@ class Replication(Elections):
                 self._offer_image(name, peer, now)
             # Entries carry the round and count as a heartbeat, so this sends only to a peer that got none.
             if now - peer.sent_at >= quiet_s or peer.round_sent < self.round:
-                self._send_sign(name, peer, now)
+                self._send_heartbeat(name, peer, now)
 
     def _expect_quorum(self) -> None:
         """Start the clock for what only the prompt followers have. It starts after this node's sync: theirs takes as long."""
@@ -160,7 +160,7 @@ class Replication(Elections):
         peer.told(now, self.round, commit)
         return True
 
-    def _send_sign(self, name: str, peer: Progress, now: float) -> None:
+    def _send_heartbeat(self, name: str, peer: Progress, now: float) -> None:
         """Send a heartbeat. It also reveals lost messages and answers, because it must fit after everything sent."""
         prev = peer.next - 1
         if prev < self.raft_log.base_index:

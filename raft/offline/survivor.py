@@ -30,7 +30,7 @@ from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
 from keelfs.raft.membership import Membership
-from keelfs.raft.offline import quarantine
+from keelfs.raft.offline import diverged
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ def _identity(disk: Disk, directory: str) -> Identity:
     identity = identities.load_identity(disk, directory) if os.path.isdir(directory) else None
     if identity is None:
         raise Refused(errno.EINVAL, f"{directory} is not the data directory of a node")
-    quarantine.require_open(disk, directory)
+    diverged.require_unmarked(disk, directory)
     return identity
 
 

@@ -18,7 +18,7 @@ from keelfs.raft.log.identity import load_identity
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MEMBERSHIP, Entry
 from keelfs.raft.membership import Membership, encode, initial
-from keelfs.raft.offline import quarantine
+from keelfs.raft.offline import diverged
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles
 
@@ -250,7 +250,7 @@ def test_a_crash_in_between_leaves_what_the_same_again_completes(
 
 def test_a_state_that_a_majority_found_wrong_survives_nothing(tmp_path: Path) -> None:
     survivor(tmp_path, 3)
-    quarantine.close(RealDisk(), str(tmp_path), "digest of entry 2")
+    diverged.mark(RealDisk(), str(tmp_path), "digest of entry 2")
     with pytest.raises(ClientError, match="digest of entry 2"):
         node_directory.go_alone(tmp_path)
 

@@ -9,7 +9,7 @@ from node_harness import Lab, leading
 from keelfs.raft.consensus.messages import Diverged, StateReport
 from keelfs.raft.consensus.state_reports import KEPT, StateReports
 from keelfs.raft.errors import LogCorrupt, StateWrong
-from keelfs.raft.offline import quarantine
+from keelfs.raft.offline import diverged
 
 THREE = frozenset({"n1", "n2", "n3"})
 
@@ -104,9 +104,9 @@ def test_reports_of_strangers_of_other_terms_and_of_what_is_not_committed_count_
 def test_a_closed_disk_says_why_and_what_to_do() -> None:
     disk = FaultyDisk()
     disk.make_directory("/node")
-    quarantine.require_open(disk, "/node")
-    quarantine.close(disk, "/node", "a majority has another state than this node at entry 7")
+    diverged.require_unmarked(disk, "/node")
+    diverged.mark(disk, "/node", "a majority has another state than this node at entry 7")
     with pytest.raises(
         LogCorrupt, match=r"/node/diverged says: .* at entry 7\. The data on this disk is wrong; remove this node"
     ):
-        quarantine.require_open(disk, "/node")
+        diverged.require_unmarked(disk, "/node")

@@ -33,7 +33,7 @@ from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.raft.offline import quarantine
+from keelfs.raft.offline import diverged
 
 _TIME_ERROR: Final = 5  # adjtimex(2)
 _TIMEX_BYTES: Final = 512  # more than struct timex has on any machine
@@ -41,7 +41,7 @@ _REQUEST_BYTES: Final = 1 << 16  # the kernel refuses reads with a buffer below 
 _TRIAL_S: Final = 20.0  # at least: a trial that is cut short would leave a dead mount
 _FSYNCS: Final = 5
 _BLOCKERS: Final = {
-    quarantine.FILE_NAME: "its state differs from that of the other nodes",
+    diverged.FILE_NAME: "its state differs from that of the other nodes",
     UNFINISHED_NAME: "a restore was interrupted",
 }
 

@@ -20,7 +20,7 @@ _ADVICE: Final = "remove this node from the cluster, and add it again with an em
 log = get_logger(__name__)
 
 
-def close(disk: Disk, directory: str, reason: str) -> None:
+def mark(disk: Disk, directory: str, reason: str) -> None:
     """Prevent nodes from starting here. A disk error is only logged: the node stops in any case."""
     try:
         atomic_file.replace(disk, directory, FILE_NAME, reason.encode()[:_SIZE_MAX])
@@ -28,7 +28,7 @@ def close(disk: Disk, directory: str, reason: str) -> None:
         log.warning("%s could not be marked as wrong: %s", directory, error)
 
 
-def require_open(disk: Disk, directory: str) -> None:
+def require_unmarked(disk: Disk, directory: str) -> None:
     """Raises LogCorrupt, OSError."""
     reason = atomic_file.load(disk, directory, FILE_NAME, _SIZE_MAX)
     if reason is not None:
