@@ -47,14 +47,16 @@ async def test_close_returns_when_the_tasks_have_cleaned_up(caplog: pytest.LogCa
 
 
 async def test_wait_includes_tasks_that_start_meanwhile() -> None:
-    tasks, children = BackgroundTasks(), []
+    tasks, generations = BackgroundTasks(), []
 
-    async def parent() -> None:
-        children.append(tasks.start(asyncio.sleep(0.01)))
+    async def spawn() -> None:
+        generations.append(True)
+        if len(generations) < 20:
+            tasks.start(spawn())
 
-    tasks.start(parent())
+    tasks.start(spawn())
     await tasks.wait()
-    assert children[0].done()
+    assert len(generations) == 20
 
 
 async def test_cancelling_a_wait_cancels_no_task() -> None:
