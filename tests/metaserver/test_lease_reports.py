@@ -87,7 +87,7 @@ async def test_the_slowest_recall_is_kept() -> None:
     sessions: Any = {1: Session("fast"), 2: Session("slow")}
     leases = LeaseTable(None, sessions, lambda: now_s)  # type: ignore[arg-type]
     for session, took_s in ((1, 0.1), (2, 3.0), (1, 0.2)):
-        leases.add(7, Lease(session, 1, (), known=True))
+        leases.add(7, Lease(session, 1, (), is_sent=True))
         leases.wait([(session, 7)], lambda: None)
         now_s += took_s
         leases.returned(session, [7])
