@@ -86,7 +86,7 @@ class Recorder:
 
     def __call__(self, frame: FrameType, event: str, _arg: Any) -> None:
         if self.on and event == "call" and frame.f_code.co_filename.startswith(f"{ROOT}{os.sep}"):
-            file = os.path.relpath(frame.f_code.co_filename, ROOT)
+            file = os.path.relpath(os.path.realpath(frame.f_code.co_filename), ROOT)  # keelfs/raft is a link to raft/
             self.calls.append((file, frame.f_code.co_qualname.replace(".<locals>", "")))
 
 
