@@ -54,18 +54,11 @@ def inodes(draw: st.DrawFn) -> Inode:
 
 
 INODES = inodes()
+# Not `st.builds`: it would also fill the fields that have defaults, which are not stored.
 RESULTS = st.one_of(
-    st.builds(Result, st.integers(1, 200), TEXT),
-    st.builds(
-        Result,
-        st.just(0),
-        st.just(""),
-        *[st.none() | INODES] * 4,
-        st.booleans(),
-        U64,
-        U64,
-    ),
-)
+    st.tuples(st.integers(1, 200), TEXT),
+    st.tuples(st.just(0), st.just(""), *[st.none() | INODES] * 4, st.booleans(), U64, U64),
+).map(lambda fields: Result(*fields))
 
 
 @given(INODES)
