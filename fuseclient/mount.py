@@ -217,8 +217,6 @@ async def _serve_parts(
         log.info(event, url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
         ready()
 
-    if meta.settings.acl and config.driver != "kernel":
-        log.warning("this driver has no ACLs: they are neither shown nor enforced on this mount", driver=config.driver)
     serving = _DRIVERS[config.driver](config, options, files, meter)
     async with serving as driver, _passthrough(config, meta, data, files, driver):
         await _serve_driver(driver, announce)
@@ -294,7 +292,7 @@ def _file_system(
     squashed, strong = config.squash.who != "none", config.consistency == "strong"
     entry_ttl_s = 0.0 if squashed or strong else config.entry_ttl_s
     # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
-    acl = meta.settings.acl and config.driver == "kernel" and config.squash.who != "all"
+    acl = meta.settings.acl and config.squash.who != "all"
     chosen = Options(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
@@ -362,7 +360,7 @@ async def _pyfuse3_driver(
 ) -> AsyncIterator[Driver]:
     from keelfs.fuseclient.pyfuse3_driver import Pyfuse3Driver
 
-    yield Pyfuse3Driver(config.mountpoint, files, options, meter)
+    yield Pyfuse3Driver(config.mountpoint, files, options, meter, acl=files.acl)
 
 
 _DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}

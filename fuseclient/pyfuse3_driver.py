@@ -1,9 +1,8 @@
 """An alternative driver that serves Operations through libfuse: a thin adapter for pyfuse3 3.5.
 
 The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
-- POSIX_ACL and DONT_MASK: ACLs are not shown (EOPNOTSUPP), and the kernel enforces only the mode, whose group bits are the
-  ACL's mask. Files created under a default ACL get it, but limited by the umask. `keelfs mount` warns about this on a volume
-  with ACLs.
+- DONT_MASK: the kernel applies the umask even where a default ACL overrides it. So a new file inherits the ACL, but with
+  no more permissions than the umask leaves.
 - fallocate, SEEK_DATA/SEEK_HOLE, O_TMPFILE and locks across mounts. RENAME flags are supported.
 - HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes.
 - Atomic O_TRUNC on open, the file handle in getattr, cached listings, INTERRUPT.
@@ -22,8 +21,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import inspect
+import os
 import stat
 from collections import Counter
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from time import monotonic
 from types import SimpleNamespace
@@ -33,8 +34,10 @@ from keelfs.base import eager, extras
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client import operations as o
-from keelfs.client.operations import Caller, Changes
-from keelfs.client.statistics.meter import Totals
+from keelfs.client.attr import Attr
+from keelfs.client.files.permission import keeps_setgid
+from keelfs.client.operations import Caller, Changes, Operations
+from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.replies import is_set_id
@@ -46,17 +49,11 @@ try:
 except ImportError as missing:
     raise extras.missing("pyfuse3") from missing
 
-import os
-from collections.abc import Callable, Sequence
-
-from keelfs.client.attr import Attr
-from keelfs.client.operations import Operations
-from keelfs.client.statistics.meter import Call, Lane, RequestMeter
-
 log = get_logger(__name__)
 
 _NS: Final = 1_000_000_000
 _DROPPING_MAX: Final = 1000
+_ACCESS_ACL: Final = b"system.posix_acl_access"
 _FIELDS: Final = (
     ("update_mode", o.FATTR_MODE),
     ("update_uid", o.FATTR_UID),
@@ -79,8 +76,9 @@ class Adapter(pyfuse3.Operations):
     supports_dot_lookup = False
     enable_writeback_cache = False
 
-    def __init__(self, operations: Operations, ready: asyncio.Event, meter: RequestMeter | None = None) -> None:
+    def __init__(self, operations: Operations, ready: asyncio.Event, meter: RequestMeter | None, *, acl: bool) -> None:
         super().__init__()
+        self.enable_acl = acl
         self._meter = meter
         self._totals = Totals() if meter is None else meter.totals
         self.nodes = NodeTable(operations.root)
@@ -260,7 +258,10 @@ class Adapter(pyfuse3.Operations):
         return names.split(b"\0")[:-1]
 
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
-        await self._ask("setxattr", self._ino(inode), name, value, 0, _caller(ctx))
+        ino, caller = self._ino(inode), _caller(ctx)
+        # The kernel says whether the setgid bit must go (SETXATTR_ACL_KILL_SGID), but libfuse does not pass that on.
+        kill_sgid = name == _ACCESS_ACL and not keeps_setgid(await self._ask("getattr", ino, None), caller)
+        await self._ask("setxattr", ino, name, value, 0, caller, kill_sgid=kill_sgid)
 
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
         await self._ask("removexattr", self._ino(inode), name, _caller(ctx))
@@ -438,13 +439,15 @@ class Pyfuse3Driver:
         operations: Operations,
         options: MountOptions | None = None,
         meter: RequestMeter | None = None,
+        *,
+        acl: bool = False,
     ) -> None:
-        """Mount. Raises MountError (fuseclient/kernel/mount.py)."""
+        """Mount. `acl`: the kernel enforces POSIX ACLs. Raises MountError (fuseclient/kernel/mount.py)."""
         chosen = options or MountOptions()
         self.path = check_mountpoint(mountpoint, chosen)
         self.ready = asyncio.Event()
         self._operations = operations
-        self._adapter = Adapter(operations, self.ready, meter)
+        self._adapter = Adapter(operations, self.ready, meter, acl=acl)
         pyfuse3.asyncio.enable()
         try:
             pyfuse3.init(self._adapter, self.path, _words(chosen))

@@ -10,8 +10,10 @@ import datetime
 import json
 import ssl
 import time
+from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from keelfs import __version__
@@ -28,9 +30,6 @@ try:
     from lightkube.config import client_adapter
 except ImportError as missing:
     raise extras.missing("kubernetes") from missing
-
-from collections.abc import AsyncGenerator, Callable, Iterator
-from pathlib import Path
 
 Json = dict[str, Any]
 

@@ -93,9 +93,40 @@ def test_there_are_cases_enough() -> None:
 
 @pytest.mark.parametrize("group", GROUPS)
 def test_the_same_as_on_a_local_file_system(here: Path, local: Path, group: str) -> None:
+    compare(here, local, group)
+
+
+@pytest.fixture(scope="module")
+def through_pyfuse3(module_home: Path) -> Iterator[Path]:
+    pytest.importorskip("pyfuse3")
+    with Cluster(module_home) as cluster:
+        cluster.start()
+        yield cluster.mount("lib", "--driver", "pyfuse3", "-o", "allow_other")
+
+
+@pytest.mark.parametrize("group", [group for group in GROUPS if group != "birth"])  # those cases set a umask
+def test_the_pyfuse3_driver_differs_only_under_a_umask(through_pyfuse3: Path, local: Path, group: str) -> None:
+    before = os.umask(0)
+    try:
+        compare(through_pyfuse3 / group, local, group)
+    finally:
+        os.umask(before)
+
+
+def test_the_pyfuse3_driver_applies_the_umask_to_an_inherited_acl(through_pyfuse3: Path) -> None:
+    (shared := through_pyfuse3 / "shared").mkdir()
+    os.setxattr(shared, DEFAULT, to_bytes("u::rwx,u:7:rwx,g::rwx,m::rwx,o::---"))
+    sh("umask 0; touch open; umask 022; touch masked", shared)
+    assert attribute(shared / "open", ACCESS) == to_text(to_bytes("u::rw-,u:7:rwx,g::rwx,m::rw-,o::---"))
+    assert attribute(shared / "masked", ACCESS) == to_text(to_bytes("u::rw-,u:7:rwx,g::rwx,m::r--,o::---"))
+
+
+def compare(here: Path, local: Path, group: str) -> None:
+    """Run a group of cases on a mount and on the local disk."""
+    beside = Path(tempfile.mkdtemp(dir=local))
     cases = [case for case in CASES if case.name.split()[0] == group]
     found = []
-    for root in (here, local / group):
+    for root in (here, beside):
         root.mkdir(exist_ok=True)
         root.chmod(0o755)
         answers = [run(case, root / str(number)) for number, case in enumerate(cases)]

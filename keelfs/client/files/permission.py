@@ -90,6 +90,12 @@ def keeps_set_id(caller: Caller) -> bool:
     return bool(capabilities_of(caller.pid) >> CAP_FSETID & 1)
 
 
+def keeps_setgid(attr: Attr, caller: Caller) -> bool:
+    """Whether a file stays setgid when the caller changes its permissions (chmod(2))."""
+    gid = attr.fields.gid
+    return caller.gid == gid or gid in groups_of(caller.pid) or is_capable(caller, CAP_FSETID)
+
+
 def is_lent_root(caller: Caller) -> bool:
     """Whether the request comes from root, but the process does not run as root. overlayfs, for example, lends credentials."""
     if caller.uid != 0:
