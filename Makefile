@@ -10,6 +10,7 @@ IMAGE  ?= localhost/keelfs:$(VERSION)
 # The tests of `make check`, and the files among them that are left out.
 FAST := base core contracts data fuseclient kernel metaserver raft warmup test_tidy.py test_docs_architecture.py
 SLOW := metaserver/test_mirror* metaserver/test_relay.py *real_cluster.py *real_server.py
+COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml
 PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
@@ -129,10 +130,10 @@ protos-check: setup-dev ## the checked-in protobuf code is what the .proto files
 	.ci/protos-check
 
 lock: setup-dev  ## pin the dependencies anew
-	$(BIN)/python -m pip install -q pip-tools
-	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable --extra dashboard --extra gateway -o requirements.lock pyproject.toml
-	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --build-deps-for editable --extra dev -c requirements.lock -o requirements-dev.lock pyproject.toml
-	$(BIN)/pip-compile -q --generate-hashes --no-emit-index-url --no-emit-trusted-host --no-emit-find-links --strip-extras --allow-unsafe --extra dashboard --extra gateway --extra kubernetes -c requirements-dev.lock -o requirements-image.lock pyproject.toml
+	$(BIN)/python -m pip install -q uv
+	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock
+	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes -c requirements-dev.lock -o requirements-image.lock
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -10,6 +10,7 @@ import socket
 import struct
 import sys
 import threading
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
@@ -198,3 +199,10 @@ def test_the_index_of_decisions_is_complete() -> None:
         there.append((number, path.name, title))
         assert path.name.startswith(f"{number}-")
     assert written == there
+
+
+def test_the_picture_of_the_layers_is_the_linters_contract() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    [layers] = [contract["layers"] for contract in contracts if contract.get("containers") == ["keelfs"]]
+    picture = (ROOT / "docs/ARCHITECTURE.md").read_text().partition("## Layers")[2].split("```")[1]
+    assert [row.strip().partition("  ")[0] for row in picture.splitlines()[1:]] == layers

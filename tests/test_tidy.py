@@ -32,7 +32,6 @@ BASES = {
     "ClientError",
     "BenchError",
     "HarnessError",
-    "ImageError",
 }
 
 VAGUE = {"utils", "util", "common", "helpers", "helper", "misc"}

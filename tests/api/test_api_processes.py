@@ -41,7 +41,7 @@ def processes_with_a_session(cluster: Cluster) -> set[int]:
 
 
 async def socket_of(client: Client) -> str:
-    stream = vars(client.meta)["_stream"]
+    stream = vars(client.meta.sender)["_stream"]
     return os.readlink(f"/proc/self/fd/{vars(stream)['_transport'].get_extra_info('socket').fileno()}")
 
 
