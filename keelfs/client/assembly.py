@@ -38,7 +38,7 @@ from keelfs.client.squash import Squash
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
 from keelfs.objects.object_store import NoCredentials, ObjectDenied, store_errors
-from keelfs.objects.ownership import Holder, NotOwner
+from keelfs.objects.ownership import NotOwner, OwnerId
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability
 from keelfs.protos import meta_pb2 as pb
@@ -113,13 +113,13 @@ async def start_data_path(
     For a takeover: `is_proven` says that an earlier process has served with the same settings, so this one waits neither for
     the store nor for the group. `write_log` returns the log in which an inode's writes outlive the process."""
     keyring = await unlocked_keyring(meta, config.keys)
-    holder = Holder(meta.attachment.cluster, meta.settings.uuid)
+    owner_id = OwnerId(meta.attachment.cluster, meta.settings.uuid)
     prefix = meta.settings.objects(config.url.volume).prefix
     if is_proven:
         with store_errors("the volume's object store does not work"):
             store = VolumeStore(meta.settings, UrlSource(meta, time.monotonic))
     else:
-        store = await open_store(meta, prefix, None if read_only else holder)
+        store = await open_store(meta, prefix, None if read_only else owner_id)
     stack.callback(store.close)
     room = QuotaReservation(meta)
     data = await _data_path(config, meta, store, stack, room, keyring.codec, place, is_proven, write_log)
@@ -172,7 +172,7 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
         store,
         meta.settings.objects(config.url.volume),
         meta.settings.block_bytes,
-        holder=lambda: Holder(meta.attachment.cluster, meta.settings.uuid),
+        owner_id=lambda: OwnerId(meta.attachment.cluster, meta.settings.uuid),
     )
     meta.events.deletes_waiting.subscribe(deletes.wake)
     deletes.start()
@@ -192,7 +192,7 @@ class ForeignObjects(ClientError):
     """According to the store, another cluster owns the volume's objects, so this mount must not write."""
 
 
-async def open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> VolumeStore:
+async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> VolumeStore:
     """With presigned URLs, the server checks the ownership record, and the mount that it can reach the store."""
     urls = UrlSource(meta, time.monotonic)
     if not urls.is_used:
@@ -203,7 +203,7 @@ async def open_store(meta: MetaClient, prefix: str, writer: Holder | None) -> Vo
     return store
 
 
-def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: Holder | None) -> VolumeStore:
+def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: OwnerId | None) -> VolumeStore:
     """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
     with store_errors("the volume's object store does not work"):
         try:

@@ -31,7 +31,7 @@ from keelfs.protos.meta_pb2 import StoreOwner
 _RECORD_BYTES_MAX: Final = 16 << 10
 
 
-class Holder(NamedTuple):
+class OwnerId(NamedTuple):
     """A possible owner: a cluster's id and a volume's uuid. An empty cluster id matches any cluster."""
 
     cluster: str
@@ -52,8 +52,8 @@ class Owner:
     since_s: int = 0
     next_slice: int = 0
 
-    def is_held_by(self, holder: Holder) -> bool:
-        return self.volume == holder.volume and (not holder.cluster or self.cluster == holder.cluster)
+    def has_id(self, owner_id: OwnerId) -> bool:
+        return self.volume == owner_id.volume and (not owner_id.cluster or self.cluster == owner_id.cluster)
 
 
 class NotOwner(ObjectStoreError):
@@ -94,29 +94,29 @@ def write(store: ObjectStore, prefix: str, owner: Owner) -> None:
     store.put(record_key(prefix), [json.dumps(asdict(owner), sort_keys=True).encode()])
 
 
-def require(store: ObjectStore, prefix: str, holder: Holder) -> None:
+def require(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
     """Raises NotOwner if the objects belong to another volume, and ObjectStoreError if the record cannot be read."""
     owner = read(store, prefix)
-    if owner is not None and not owner.is_held_by(holder):
+    if owner is not None and not owner.has_id(owner_id):
         raise NotOwner(prefix, owner)
 
 
-def owners(store: ObjectStore, prefixes: list[str], holder: Holder) -> list[StoreOwner | None]:
-    """The records that exist below the prefixes; None for each that names the holder. Raises ObjectStoreError."""
+def owners(store: ObjectStore, prefixes: list[str], owner_id: OwnerId) -> list[StoreOwner | None]:
+    """The records that exist below the prefixes; None for each that names `owner_id`. Raises ObjectStoreError."""
     found = filter(None, (read(store, prefix) for prefix in prefixes))
-    return [None if one.is_held_by(holder) else _told(one) for one in found]
+    return [None if one.has_id(owner_id) else _as_message(one) for one in found]
 
 
-def _told(owner: Owner) -> StoreOwner:
+def _as_message(owner: Owner) -> StoreOwner:
     cluster, name = (text.encode("ascii", "replace").decode() for text in (owner.cluster or "?", owner.name))
     return StoreOwner(cluster=cluster, name=name, next_slice=owner.next_slice)
 
 
-def deletable_above(store: ObjectStore, prefix: str, holder: Holder) -> int:
-    """The highest shared slice number: the holder may delete only slices above it. Raises NotOwner, ObjectStoreError."""
+def deletable_above(store: ObjectStore, prefix: str, owner_id: OwnerId) -> int:
+    """The highest shared slice number: the owner may delete only slices above it. Raises NotOwner, ObjectStoreError."""
     keys = [info.key for info in store.list(f"{prefix}/{sharing.FOLDER}/")]
     if record_key(prefix) in keys:
-        require(store, prefix, holder)
+        require(store, prefix, owner_id)
     return sharing.last_noted(keys)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
-from keelfs.objects.ownership import Holder, NotOwner, Owner
+from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
 
 OWNER = Owner("c1", "u1", "docs", "127.0.0.1:1", "here", 5)
@@ -30,13 +30,13 @@ def test_two_spellings_of_one_place(store: ObjectStore, tmp_path: Path, spelling
 
 
 def test_only_the_owner_may_delete(store: ObjectStore) -> None:
-    assert ownership.deletable_above(store, "docs", Holder("c2", "u2")) == 0  # nobody says anything
+    assert ownership.deletable_above(store, "docs", OwnerId("c2", "u2")) == 0  # nobody says anything
     ownership.write(store, "docs", OWNER)
     sharing.declare(store, "docs", "ab", 7)
     assert ownership.read(store, "docs") == OWNER
-    assert ownership.deletable_above(store, "docs", Holder("c1", "u1")) == 7
-    assert ownership.deletable_above(store, "docs", Holder("", "u1")) == 7
-    for other in (Holder("c1", "u2"), Holder("c2", "u1")):
+    assert ownership.deletable_above(store, "docs", OwnerId("c1", "u1")) == 7
+    assert ownership.deletable_above(store, "docs", OwnerId("", "u1")) == 7
+    for other in (OwnerId("c1", "u2"), OwnerId("c2", "u1")):
         with pytest.raises(NotOwner, match=r"below docs/ belong to volume 'docs' of cluster c1 at 127\.0\.0\.1:1"):
             ownership.deletable_above(store, "docs", other)
 
@@ -45,4 +45,4 @@ def test_only_the_owner_may_delete(store: ObjectStore) -> None:
 def test_an_unreadable_record_prevents_all_deletions(store: ObjectStore, raw: bytes) -> None:
     store.put(ownership.record_key("docs"), [raw])
     with pytest.raises(ObjectStoreError, match="the owner of the objects is unknown"):
-        ownership.deletable_above(store, "docs", Holder("c1", "u1"))
+        ownership.deletable_above(store, "docs", OwnerId("c1", "u1"))

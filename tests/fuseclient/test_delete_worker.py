@@ -14,12 +14,12 @@ from keelfs.base.errors import FsError
 from keelfs.client.data.delete_worker import CLAIM_SLICES, DeleteWorker
 from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
-from keelfs.objects.ownership import Holder
+from keelfs.objects.ownership import OwnerId
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
 
 BLOCK = 1 << 20
-HOLDER = Holder("cluster", "uuid")
+OWNER_ID = OwnerId("cluster", "uuid")
 
 
 class Queue:
@@ -106,7 +106,7 @@ class Bench:
             self.store,  # type: ignore[arg-type]
             ObjectNames("data"),
             BLOCK,
-            holder=lambda: HOLDER,
+            owner_id=lambda: OWNER_ID,
             clock=self.clock,
             rng=random.Random(1),
         )
@@ -218,7 +218,7 @@ async def test_what_another_volume_needs_stays_and_counts_as_done(bench: Bench) 
         bench.store,  # type: ignore[arg-type]
         ObjectNames("data", origins),
         BLOCK,
-        holder=lambda: HOLDER,
+        owner_id=lambda: OWNER_ID,
         clock=bench.clock,
     )
     bench.store.notes = ["data/shared/ab_10", "data/shared/cd_20", "old/shared/ef_5"]

@@ -190,7 +190,7 @@ def test_the_record_in_a_previous_store_is_not_read_while_the_store_is_away(tmp_
     (tmp_path / "objects").mkdir()
     take_over(tmp_path)
     with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/away", previous_store=f"file://{tmp_path}/objects"))) as store:
-        assert owner_watch.read_owners(store, ["vol"], ownership.Holder("own", "uuid")) == []
+        assert owner_watch.read_owners(store, ["vol"], ownership.OwnerId("own", "uuid")) == []
 
 
 async def test_a_false_report_bars_only_its_own_session(tmp_path: Path) -> None:

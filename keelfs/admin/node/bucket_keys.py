@@ -97,20 +97,20 @@ class _Bucket:
         self._looking = asyncio.Semaphore(_LOOKS_MAX)
         self._keyless_until_s = 0.0
 
-    async def owners(self, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+    async def owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
         """In a daemon thread: a store that hangs must not keep the server from stopping."""
         async with self._looking:
-            return await in_daemon_thread(partial(self._owners, prefixes, holder))
+            return await in_daemon_thread(partial(self._owners, prefixes, owner_id))
 
-    def _owners(self, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+    def _owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
         if is_local(self._url):
             with contextlib.closing(open_store(self._url, create=False)) as store:
-                return ownership.owners(store, prefixes, holder)
+                return ownership.owners(store, prefixes, owner_id)
         if self._opened is None:  # the search for keys is slow, and many servers have none
             if time.monotonic() < self._keyless_until_s:
                 return []
             self._keyless_until_s = time.monotonic() + _FRESH_S
-        return ownership.owners(self.store(), prefixes, holder)
+        return ownership.owners(self.store(), prefixes, owner_id)
 
     def store(self) -> S3Store:
         from keelfs.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
@@ -142,7 +142,7 @@ class _Volume:
         self.identity = settings, cluster
         self._settings = settings
         self._names = settings.objects(name)
-        self._holder = ownership.Holder(cluster, settings.uuid)
+        self._owner_id = ownership.OwnerId(cluster, settings.uuid)
         self._primary = bucket(settings.store_url)
         self._written = [bucket(url) for url in (settings.mirror_store, settings.store_url) if url]
         self._read = [*self._written, *([bucket(settings.previous_store)] if settings.previous_store else [])]
@@ -192,11 +192,11 @@ class _Volume:
 
     async def owners(self) -> list[pb.StoreOwner | None]:
         with _errors():
-            return await self._primary.owners(self._names.owned(), self._holder)
+            return await self._primary.owners(self._names.owned(), self._owner_id)
 
     async def delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
         def run() -> list[int]:
-            return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._holder, doomed)
+            return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._owner_id, doomed)
 
         with _errors():
             return await asyncio.get_running_loop().run_in_executor(self._primary.threads, run)
@@ -237,7 +237,7 @@ class _Volume:
         await self._owned.get(age_max_s)
 
     def _require_owned(self) -> None:
-        ownership.require(self._primary.store(), self._names.prefix, self._holder)
+        ownership.require(self._primary.store(), self._names.prefix, self._owner_id)
 
     def _open(self) -> ObjectStore:
         settings = self._settings

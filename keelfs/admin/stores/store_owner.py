@@ -29,7 +29,7 @@ from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError, store_errors
-from keelfs.objects.ownership import Holder, NotOwner, Owner
+from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
@@ -78,8 +78,8 @@ def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, eff
         raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
     owner = _record(client, volume)
     records = {prefix: ownership.read(store, prefix) for prefix in owned_prefixes(volume)}
-    holder = Holder(owner.cluster, owner.volume)
-    foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.is_held_by(holder)}
+    owner_id = OwnerId(owner.cluster, owner.volume)
+    foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.has_id(owner_id)}
     for prefix, former in foreign.items():
         _require_gone(former, prefix, store, effort)
     if used := [former.next_slice for former in foreign.values() if former.volume == owner.volume]:

@@ -36,7 +36,7 @@ from keelfs.objects import ownership
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
-from keelfs.objects.ownership import Holder
+from keelfs.objects.ownership import OwnerId
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -301,7 +301,7 @@ async def _prepare(
         store = await asyncio.to_thread(VolumeStore, found)
         stack.callback(store.close)
         if not found.mirror_store:
-            await asyncio.to_thread(ownership.require, store, objects.prefix, Holder(meta.attachment.cluster, found.uuid))
+            await asyncio.to_thread(ownership.require, store, objects.prefix, OwnerId(meta.attachment.cluster, found.uuid))
     settings = DataSettings(
         objects.prefix, found.block_bytes, found.inline_bytes, origins=objects.origins, uuid=objects.uuid, codec=keyring.codec
     )

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from keelfs.client.session.meta_client import MetaClient
     from keelfs.objects.layout import ObjectNames
     from keelfs.objects.object_store import ObjectStore
-    from keelfs.objects.ownership import Holder
+    from keelfs.objects.ownership import OwnerId
 
 POLL_S: Final = 30.0
 #: Slices per batch. A batch must be finished before its claim expires.
@@ -52,17 +52,17 @@ class DeleteWorker:
         objects: ObjectNames,
         block_bytes: int,
         *,
-        holder: Callable[[], Holder],
+        owner_id: Callable[[], OwnerId],
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`holder`: the current owner of the volume's objects, for which this worker deletes."""
+        """`owner_id`: the current owner of the volume's objects, for which this worker deletes."""
         self.deleted = 0  # slices reported gone
         self._client = client
         self._store = store
         self._objects = objects
         self._block_bytes = block_bytes
-        self._holder = holder
+        self._owner_id = owner_id
         self._clock = clock or LoopClock()
         self._backoff = Backoff(_RETRY, rng=rng)
         self._woken = asyncio.Event()
@@ -117,7 +117,7 @@ class DeleteWorker:
         if not doomed:
             return 0, refused
         gone = await asyncio.get_running_loop().run_in_executor(
-            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._holder(), doomed
+            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._owner_id(), doomed
         )
         if gone:
             await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=gone)))
@@ -133,23 +133,23 @@ class DeleteWorker:
 
 
 def delete_slices(
-    store: ObjectStore, objects: ObjectNames, block_bytes: int, holder: Holder, doomed: Sequence[tuple[int, int]]
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, doomed: Sequence[tuple[int, int]]
 ) -> list[int]:
     """Delete the objects and return the slices whose objects are gone. Deletes all at once, which is a single call if the store
     supports that. After a permanent error, deletes slice by slice, so that one bad object does not block the rest."""
     try:
-        if keys := _own_keys(store, objects, block_bytes, holder, doomed):
+        if keys := _own_keys(store, objects, block_bytes, owner_id, doomed):
             store.delete(keys)
     except ObjectStoreError as error:
         _log.warning("objects could not be deleted", slices=len(doomed), store=store.url, why=str(error))
         if error.transient or len(doomed) == 1:
             return []
-        return [slice_id for one in doomed for slice_id in delete_slices(store, objects, block_bytes, holder, [one])]
+        return [slice_id for one in doomed for slice_id in delete_slices(store, objects, block_bytes, owner_id, [one])]
     return [slice_id for slice_id, _ in doomed]
 
 
 def _own_keys(
-    store: ObjectStore, objects: ObjectNames, block_bytes: int, holder: Holder, doomed: Sequence[tuple[int, int]]
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, doomed: Sequence[tuple[int, int]]
 ) -> list[str]:
     """The slices' objects, except those that another volume owns or needs (ownership.py, sharing.py in objects/)."""
     shared: dict[str, int] = {}
@@ -159,7 +159,7 @@ def _own_keys(
         if not origin.owned:
             continue
         if origin.prefix not in shared:
-            shared[origin.prefix] = ownership.deletable_above(store, origin.prefix, holder)
+            shared[origin.prefix] = ownership.deletable_above(store, origin.prefix, owner_id)
         if number > shared[origin.prefix]:
             keys += object_keys(origin.prefix, number, size, block_bytes)
     return keys

@@ -40,8 +40,8 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
         if settings.data_access is DataAccess.PRESIGNED or settings.mirror_store:
             foreign = None  # this client cannot read the record
         else:
-            holder = ownership.Holder(meta.attachment.cluster, settings.uuid)
-            looking = looking or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), holder))
+            owner_id = ownership.OwnerId(meta.attachment.cluster, settings.uuid)
+            looking = looking or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), owner_id))
             if (await asyncio.wait([looking], timeout=REPORTING_S))[0]:
                 found, looking = looking.result(), None
                 foreign = next((one for one in found if one is not None), None) if found else foreign
@@ -52,8 +52,8 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
                 await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))
 
 
-def read_owners(store: VolumeStore, prefixes: list[str], holder: ownership.Holder) -> list[pb.StoreOwner | None]:
+def read_owners(store: VolumeStore, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
     try:
-        return ownership.owners(store.primary(), prefixes, holder)  # a previous store may name a previous owner
+        return ownership.owners(store.primary(), prefixes, owner_id)  # a previous store may name a previous owner
     except (ObjectStoreError, FsError):
         return []

@@ -107,8 +107,8 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
     prefix = settings.objects(volume).prefix
     for url in stores[len(attached.signed) :]:
         # At a mirror, the source's store may be away; the record of ownership is there.
-        holder = None if settings.mirror_store else ownership.Holder(attached.cluster, settings.uuid)
-        direct = partial(_direct, url, prefix, holder, writes=writes and url != settings.previous_store, needs_keys=keys)
+        owner_id = None if settings.mirror_store else ownership.OwnerId(attached.cluster, settings.uuid)
+        direct = partial(_direct, url, prefix, owner_id, writes=writes and url != settings.previous_store, needs_keys=keys)
         probes.observe(facts.Store, url, direct, steps=3)
         if not is_local(url):
             probes.observe(facts.StoreClock, url, partial(_clock, url, ""), steps=3)
@@ -121,7 +121,7 @@ def _space(path: Path) -> facts.Space | facts.Unknown:
 
 
 def _direct(
-    url: str, prefix: str, holder: ownership.Holder | None, *, writes: bool, needs_keys: bool
+    url: str, prefix: str, owner_id: ownership.OwnerId | None, *, writes: bool, needs_keys: bool
 ) -> facts.Store | facts.Unknown:
     try:
         with contextlib.closing(open_store(url, create=False)) as store:
@@ -129,8 +129,8 @@ def _direct(
             if writes:
                 store.probe()
             try:
-                if writes and holder is not None:
-                    ownership.require(store, prefix, holder)
+                if writes and owner_id is not None:
+                    ownership.require(store, prefix, owner_id)
             except ownership.NotOwner as error:
                 foreign = str(error)
             latency_s = _fastest_s(partial(store.probe, ownership.record_key(prefix)))
