@@ -148,8 +148,8 @@ class AdminClient:
         """Let the leader back up a volume; returns the backup as JSON."""
         return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_S).backup_json)
 
-    def begin_load(self, name: str, header: bytes, store: str, *, take_over: bool) -> admin_pb2.LoadProgress:
-        request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, take_over=take_over)
+    def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
+        request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)
         return self._call("BeginLoad", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
 
     def load_nodes(self, volume: int, batch: int, nodes: bytes) -> None:

@@ -14,7 +14,7 @@ compression, encryption   of objects (core/data/encoding.py). Both are absent if
 sources          s3:// prefixes whose objects may be read in place (core/data/sources.py); absent if there are none
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
-store_lost names who has taken over the store, if anyone has (data/store_watch.py).
+store_lost names who has adopted the store, if anyone has (data/store_watch.py).
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
 when a cluster is made anew. Who caches a volume's data keeps it under this.
 """
@@ -260,7 +260,7 @@ def is_presigned(settings_json: str) -> bool:
 
 
 def store_lost(settings_json: str) -> str:
-    """Who has taken over the store of a stored volume. Empty if nobody has, or the settings are damaged."""
+    """Who has adopted the store of a stored volume. Empty if nobody has, or the settings are damaged."""
     try:
         return str(json.loads(settings_json).get("store_lost", ""))
     except (ValueError, AttributeError):

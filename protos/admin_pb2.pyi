@@ -839,7 +839,7 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def stores_lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """for each volume whose store was taken over: why it accepts no writes"""
+        """for each volume whose store was adopted: why it accepts no writes"""
 
     @_builtins.property
     def cas_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1857,13 +1857,13 @@ class BeginLoadRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     HEADER_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
-    TAKE_OVER_FIELD_NUMBER: _builtins.int
+    ADOPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     header: _builtins.bytes
     """the dump's, a keelfs.dump.v1.Header"""
     store: _builtins.str
     """where the objects are; "" = where the dump says"""
-    take_over: _builtins.bool
+    adopt: _builtins.bool
     """the dump's volume is gone: its objects are this one's"""
     def __init__(
         self,
@@ -1871,11 +1871,11 @@ class BeginLoadRequest(_message.Message):
         name: _builtins.str = ...,
         header: _builtins.bytes = ...,
         store: _builtins.str = ...,
-        take_over: _builtins.bool = ...,
+        adopt: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "name", b"name", "store", b"store", "take_over", b"take_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "header", b"header", "name", b"name", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

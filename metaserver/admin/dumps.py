@@ -100,7 +100,7 @@ class Dumps:
     async def begin(self, leader_state: LeaderState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
         """Create a volume that waits for its nodes, or find the one that was begun with the same dump."""
         name = check_volume_name(request.name)
-        op = beginning(name, request.header, request.store, take_over=request.take_over)
+        op = beginning(name, request.header, request.store, adopt=request.adopt)
         begun = _require(await leader_state.writes.call(op, by=by), f"volume {name!r}")
         volume = reads.volume(self._txn, begun.first)
         _log.info("a volume is being loaded", volume=name, batches=begun.count)
@@ -127,7 +127,7 @@ class Dumps:
         return name
 
 
-def beginning(name: str, encoded: bytes, store: str = "", *, take_over: bool = False) -> ops.BeginLoad:
+def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False) -> ops.BeginLoad:
     """The first operation of a load, made from a dump's encoded header. Raises AdminError."""
     try:
         header = dump_pb2.Header.FromString(encoded)
@@ -142,9 +142,7 @@ def beginning(name: str, encoded: bytes, store: str = "", *, take_over: bool = F
     own = uuid.uuid4().hex
     # A prefix that no volume's name can be: what this volume writes never meets what another one wrote.
     text = json.dumps(json.loads(fill(json.dumps(settings), own)) | {"prefix": f"{name}.{own[:8]}"})
-    origins = [
-        ops.LoadOrigin(one.number, one.prefix, take_over and not one.borrowed, one.last, one.uuid) for one in header.origins
-    ]
+    origins = [ops.LoadOrigin(one.number, one.prefix, adopt and not one.borrowed, one.last, one.uuid) for one in header.origins]
     return ops.BeginLoad(name, text, header.id, header.nodes_max, tuple(origins))
 
 

@@ -1,4 +1,4 @@
-"""Notices that another cluster or volume has taken over a volume's objects, and refuses changes of the volume from then on.
+"""Notices that another cluster or volume has adopted a volume's objects, and refuses changes of the volume from then on.
 
 Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
@@ -91,7 +91,7 @@ class StoreWatch:
         text = lost_text(reads.volume(self._txn, session.volume).name, owner)
         why = f"reported by session {session.id}, whose writes are refused: {text}"
         if not session.has_reported_store:
-            _log.error("a mount reports that its store was taken over", identity=session.identity, why=why)
+            _log.error("a mount reports that its store was adopted by another owner", identity=session.identity, why=why)
         session.has_reported_store = True
         self._reported[session.id] = session.volume, why
 
@@ -147,6 +147,6 @@ class StoreWatch:
     def _follow(self, volume: Volume) -> None:
         if owner := store_lost(volume.settings_json):
             self._lost[volume.id] = lost_text(volume.name, owner)
-            _log.error("a volume's store was taken over", why=self._lost[volume.id])
+            _log.error("a volume's store was adopted by another owner", why=self._lost[volume.id])
         elif self._lost.pop(volume.id, None):
             _log.info("a volume owns its store again, and accepts writes", volume=volume.name)

@@ -111,7 +111,7 @@ class BackgroundWork:
 
     def _to_delete(self, after: int) -> Iterator[Doomed]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
-        store was taken over. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source."""
+        store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source."""
         if not self._owns_data():
             return iter(())
         store = self._resources.store

@@ -87,7 +87,7 @@ def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
 
     with Cluster(second, store=store) as found:
         found.server.start()
-        keelfs("volume", "backup", "restore", store, found.url, "--take-over")
+        keelfs("volume", "backup", "restore", store, found.url, "--adopt")
         keep_house(found.url)
         again = found.mount("mnt")
         assert seen(again) == wanted
@@ -111,7 +111,7 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
         wanted = seen(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         copy = cluster.url.replace("/test", "/copy")
-        refused = keelfs("volume", "load", home / "dump", copy, "--take-over", check=False)
+        refused = keelfs("volume", "load", home / "dump", copy, "--adopt", check=False)
         assert refused.returncode == 1
         assert "uses these objects" in refused.stderr
         keelfs("volume", "load", home / "dump", copy)
@@ -154,14 +154,14 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
                     yield frame
 
         with pytest.raises(CableCut):
-            load(client, frames(5), VOLUME, "", take_over=False)
+            load(client, frames(5), VOLUME, "", adopt=False)
         (home / "mnt").mkdir()
         mounted = keelfs("mount", cluster.url, home / "mnt", "--background", check=False)
         assert mounted.returncode
         assert "is being loaded" in mounted.stderr
         cluster.server.kill()
         cluster.server.start()
-        done = load(client, frames(-1), VOLUME, "", take_over=False)
+        done = load(client, frames(-1), VOLUME, "", adopt=False)
         assert (done.skipped, done.volume.inodes_used) == (4, 2003)
         client.close()
         keelfs("volume", "dump", cluster.url, home / "again")

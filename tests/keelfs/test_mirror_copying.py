@@ -276,11 +276,11 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
 def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/claimed"
     volumes: Any = mirror.volumes()
-    claim(url, "m1", volumes, take_over=False)
-    claim(url, "m1", volumes, take_over=False)  # once more, after an interruption
-    with pytest.raises(ClientError, match=r"another mirror \(m1\).*--take-over"):
-        claim(url, "m2", volumes, take_over=False)
-    claim(url, "m2", volumes, take_over=True)
+    claim(url, "m1", volumes, adopt=False)
+    claim(url, "m1", volumes, adopt=False)  # once more, after an interruption
+    with pytest.raises(ClientError, match=r"another mirror \(m1\).*--adopt"):
+        claim(url, "m2", volumes, adopt=False)
+    claim(url, "m2", volumes, adopt=True)
     store = open_store(url)
     with pytest.raises(ClientError, match=r"is the store of a mirror \(m2\)"):
         mirror_store.require_none(store)
@@ -288,8 +288,8 @@ def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     ownership.write(store, "v", ownership.Owner("c1", "u"))  # the mirror was promoted
     mirror_store.require_none(store)
     with pytest.raises(ClientError, match="the source's data is in"):
-        claim(mirror.source.url, "m1", volumes, take_over=True)
+        claim(mirror.source.url, "m1", volumes, adopt=True)
     mirror.write(1, 10)
     with pytest.raises(ClientError, match="not a mirror's"):
-        claim(mirror.source.url, "m1", [], take_over=False)
-    claim(mirror.source.url, "m1", [], take_over=True)  # of a source that was replaced
+        claim(mirror.source.url, "m1", [], adopt=False)
+    claim(mirror.source.url, "m1", [], adopt=True)  # of a source that was replaced

@@ -1,4 +1,4 @@
-"""Objects are taken over from a cluster that is gone, never from an existing one, and from a silent one only on request."""
+"""Objects are adopted from a cluster that is gone, never from an existing one, and from a silent one only on request."""
 
 from __future__ import annotations
 

@@ -139,7 +139,7 @@ async def test_a_copy_of_a_data_directory_leases_other_slices_than_the_original(
     assert firsts[0] != firsts[1]
 
 
-def take_over(home: Path) -> None:
+def adopt(home: Path) -> None:
     with closing(open_store(f"file://{home}/objects")) as store:
         ownership.write(store, "vol", ownership.Owner("other", "another uuid", "vol"))
 
@@ -158,7 +158,7 @@ async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claim
         await site.make_volume("other")
         peer, neighbour = await site.peer(), await site.peer(volume="other")
         await peer.create(b"kept")
-        take_over(tmp_path)
+        adopt(tmp_path)
         await until(lambda: is_refused(peer))
         assert "its store belongs to volume 'vol' of cluster 'other'" in (await peer.unlink(b"kept")).detail
         assert "volume 'vol' accepts no writes" in await problems(site)
@@ -188,7 +188,7 @@ async def test_a_store_in_trouble_is_not_lost(tmp_path: Path, trouble: str, monk
 
 def test_the_record_in_a_previous_store_is_not_read_while_the_store_is_away(tmp_path: Path) -> None:
     (tmp_path / "objects").mkdir()
-    take_over(tmp_path)
+    adopt(tmp_path)
     with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/away", previous_store=f"file://{tmp_path}/objects"))) as store:
         assert owner_watch.read_owners(store, ["vol"], ownership.OwnerId("own", "uuid")) == []
 
@@ -219,7 +219,7 @@ async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path
         with closing(VolumeStore(meta.settings)) as store:
             watch = asyncio.create_task(owner_watch.watch_owner(meta, store, "vol"))
             try:
-                take_over(tmp_path)
+                adopt(tmp_path)
                 await until(cannot_write)
                 assert f"reported by session {meta.session_id}" in await problems(site)
                 await claim(site)

@@ -1,6 +1,6 @@
 """Creates a volume from a dump: sends the frames unchanged to the cluster, in order.
 
-The objects stay where they are. Unless the dump's volume is gone and the new one takes over its objects, a note beside them
+The objects stay where they are. Unless the dump's volume is gone and the new one adopts its objects, a note beside them
 says that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new volume.
 """
 
@@ -37,16 +37,14 @@ class Loaded(NamedTuple):
     skipped: int  # batches loaded by an earlier attempt
 
 
-def load(
-    client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, take_over: bool, force: bool = False
-) -> Loaded:
-    """Create the volume. Raises ClientError; repeating the call continues where it stopped. `force`: take over the objects even
+def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, adopt: bool, force: bool = False) -> Loaded:
+    """Create the volume. Raises ClientError; repeating the call continues where it stopped. `force`: adopt the objects even
     from a cluster that may still exist."""
     batch = 0
     begun: admin_pb2.LoadProgress | None = None
     for frame in frames:
         if begun is None:
-            begun = _begin(client, frame, name, store, take_over, force)
+            begun = _begin(client, frame, name, store, adopt, force)
         elif frame.kind == dump_frames.BATCH:
             if batch >= begun.batches:
                 _patiently(functools.partial(client.load_nodes, begun.volume_id, batch, frame.message))
@@ -70,7 +68,7 @@ def _patiently(call: Callable[[], _T]) -> _T:
         time.sleep(_AGAIN_S)
 
 
-def _begin(client: AdminClient, frame: Frame, name: str, store: str, take_over: bool, force: bool) -> admin_pb2.LoadProgress:
+def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool, force: bool) -> admin_pb2.LoadProgress:
     try:
         header = Header.FromString(frame.message)
     except DecodeError as error:
@@ -78,11 +76,11 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, take_over: 
     url = store or VolumeSettings.parse(header.settings_json).store_url
     with store_errors("the object store of the volume does not work"), closing(open_store(url)) as opened:
         opened.probe()  # before anything is created
-        if take_over:
+        if adopt:
             owned = {one.prefix for one in header.origins if not one.borrowed}
             effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
             store_owner.require_unused(client, opened, owned, name, effort)
-        begun = _patiently(lambda: client.begin_load(name, frame.message, store, take_over=take_over))
+        begun = _patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt))
         settings = VolumeSettings.parse(begun.settings_json)
         for origin in settings.origins.values():
             if not origin.owned:

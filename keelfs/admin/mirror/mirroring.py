@@ -58,7 +58,7 @@ class OwnStore(NamedTuple):
 
     url: str
     only: tuple[str, ...] = ()
-    take_over: bool = False
+    adopt: bool = False
 
 
 def create(
@@ -92,7 +92,7 @@ def create(
         )
     volumes = tuple(sorted(source.volume(name).id for name in chosen))
     if own is not None:
-        mirror_store.claim(own.url, f"{made.name} at {made.listen}", source.volumes(), take_over=own.take_over)
+        mirror_store.claim(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
     addresses = [member.admin for member in source.members().members if member.admin]
     cluster = node_directory.begin_restore(data)
     newest = source.changelog_stat()
@@ -164,7 +164,7 @@ def renew(
         shutil.rmtree(fresh)
     was = node_directory.mirrored(data)
     if own is None and was is not None and was.store is not None:
-        own = OwnStore(was.store.url, was.store.only, take_over=True)
+        own = OwnStore(was.store.url, was.store.only, adopt=True)
     if not chosen and was is not None:
         chosen = [volume.name for volume in source.volumes() if volume.id in was.volumes]
     index = create(source, fresh, made, connect, advance, own, chosen)

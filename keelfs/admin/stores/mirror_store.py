@@ -27,26 +27,25 @@ from keelfs.protos import admin_pb2
 NOTE: Final = "keelfs-mirror"
 
 
-def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, take_over: bool) -> None:
+def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
     """Record `mirror` as the owner of the store. It is a name for users, and allows the same mirror to claim the store again.
-    `volumes`: the source's. `take_over`: the store belonged to another cluster, which no longer exists. Raises ClientError."""
+    `volumes`: the source's. `adopt`: the store belonged to another cluster, which no longer exists. Raises ClientError."""
     volumes = list(volumes)
     with store_errors("the mirror's store does not work"), closing(open_store(url)) as store:
         store.probe()
         if any(store_owner.has_data_in(store, volume, unknown=False) for volume in volumes):
             raise ClientError(f"the source's data is in {url}; omit --store to use the same store", exit_code=ExitCode.USAGE)
         whose = _read(store)
-        if whose is None and not take_over and any(info.key != NOTE for info in store.list("")):
+        if whose is None and not adopt and any(info.key != NOTE for info in store.list("")):
             raise ClientError(
                 f"{url} holds objects that are not a mirror's. Choose another bucket, prefix or directory. If the cluster "
-                "that wrote the objects no longer exists, --take-over uses them"
+                "that wrote the objects no longer exists, --adopt uses them"
             )
-        if whose is not None and whose[0] != mirror and not take_over:
+        if whose is not None and whose[0] != mirror and not adopt:
             raise ClientError(
-                f"{url} is the store of another mirror ({whose[0]}). If that mirror no longer exists, --take-over uses its "
-                "objects"
+                f"{url} is the store of another mirror ({whose[0]}). If that mirror no longer exists, --adopt uses its objects"
             )
-        if take_over:
+        if adopt:
             store_owner.vacate(store, volumes)
         _write(store, mirror, whose[1] if whose is not None else {})
 

@@ -4,8 +4,8 @@ The store records the owner (keelfs/objects/ownership.py). When that is another 
 record:
 
     lives     it still has the volume in this store, or its answer is unclear: the objects stay its own, unless --force is given
-    gone      a different cluster answers, or the volume was replaced, destroyed or moved: the objects are taken over
-    silent    nothing answers: only an explicit command takes the objects over, because the cluster may be restarting
+    gone      a different cluster answers, or the volume was replaced, destroyed or moved: the objects are adopted
+    silent    nothing answers: only an explicit command adopts the objects, because the cluster may be restarting
 
 So a restore after a total loss needs no extra steps, and a running cluster does not lose its objects by mistake.
 """
@@ -59,15 +59,13 @@ class _Finding(NamedTuple):
     why: str
 
 
-_FORCE: Final = (
-    "If it no longer exists, take over its objects with --force (for an existing volume: 'keelfs volume claim --force')"
-)
+_FORCE: Final = "If it no longer exists, adopt its objects with --force (for an existing volume: 'keelfs volume claim --force')"
 _LIVES: Final = _Finding(
-    Fate.LIVES, "That volume still exists. To take over its objects, stop its cluster first; otherwise use other objects"
+    Fate.LIVES, "That volume still exists. To adopt its objects, stop its cluster first; otherwise use other objects"
 )
 _GONE: Final = _Finding(Fate.GONE, "")
 _SILENT: Final = _Finding(
-    Fate.SILENT, "That cluster does not answer. If it no longer exists, take over its objects with 'keelfs volume claim'"
+    Fate.SILENT, "That cluster does not answer. If it no longer exists, adopt its objects with 'keelfs volume claim'"
 )
 
 
@@ -110,7 +108,7 @@ def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection
     for volume in client.volumes():
         is_this = volume.loading and volume.name == name  # an earlier attempt of the same load
         if not is_this and not volume.destroyed and _uses(volume, prefixes) and has_data_in(store, volume, unknown=True):
-            raise ClientError(f"volume {volume.name!r} of this cluster uses these objects; omit --take-over")
+            raise ClientError(f"volume {volume.name!r} of this cluster uses these objects; omit --adopt")
     for prefix in prefixes:
         found = ownership.read(store, prefix)
         if found is not None and found.cluster != cluster:

@@ -111,12 +111,12 @@ def restore(
     backup: Annotated[
         str, typer.Option(help="The backup to restore, as `keelfs volume backup list` shows it.", show_default="the newest")
     ] = "",
-    take_over: Annotated[
+    adopt: Annotated[
         bool,
-        typer.Option("--take-over", help="Take over the objects. The volume that was backed up must no longer exist."),
+        typer.Option("--adopt", help="Adopt the objects. The volume that was backed up must no longer exist."),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="With --take-over: even if the other cluster may still run or cannot be reached.")
+        bool, typer.Option("--force", help="With --adopt: even if the other cluster may still run or cannot be reached.")
     ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -140,7 +140,7 @@ def restore(
         with asked(url, admin_at) as client, byte_progress("restoring", chosen.size) as advance:
             source = backups.Stream(backups.read(opened, chosen))
             frames = dump_file.checked(source, chosen.name, lambda count: advance(count, chosen.size))
-            done = load(client, frames, name, store, take_over=take_over, force=force)
+            done = load(client, frames, name, store, adopt=adopt, force=force)
     if as_json:
         emit_json(describe_volume(done.volume))
     else:

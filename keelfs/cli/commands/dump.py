@@ -71,11 +71,11 @@ def load(
     store: Annotated[
         str, typer.Option(help="Object store, if the objects were copied to another one.", show_default="the dump's")
     ] = "",
-    take_over: Annotated[
-        bool, typer.Option("--take-over", help="Take over the objects. The volume that was dumped must no longer exist.")
+    adopt: Annotated[
+        bool, typer.Option("--adopt", help="Adopt the objects. The volume that was dumped must no longer exist.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="With --take-over: even if the other cluster may still run or cannot be reached.")
+        bool, typer.Option("--force", help="With --adopt: even if the other cluster may still run or cannot be reached.")
     ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -92,7 +92,7 @@ def load(
         byte_progress("loading", size) as advance,
     ):
         frames = dump_file.checked(source, file, lambda count: advance(count, size))
-        done = load_volume(client, frames, name, store, take_over=take_over, force=force)
+        done = load_volume(client, frames, name, store, adopt=adopt, force=force)
     if as_json:
         emit_json(describe(done.volume))
     else:

@@ -31,11 +31,9 @@ if TYPE_CHECKING:
     from keelfs.protos import changelog_pb2
 
 LOST_SHOWN = 20
-TakeOverOption = Annotated[
+AdoptOption = Annotated[
     bool,
-    typer.Option(
-        "--take-over", help="Use the objects that are in the store. The cluster that wrote them must no longer exist."
-    ),
+    typer.Option("--adopt", help="Use the objects that are in the store. The cluster that wrote them must no longer exist."),
 ]
 OnlyOption = Annotated[
     list[str] | None,
@@ -84,7 +82,7 @@ def create(
     volume: VolumeOption = None,
     store: Annotated[str, typer.Option(help="Object store for the mirror's own copy of the data.")] = "",
     only: OnlyOption = None,
-    take_over: TakeOverOption = False,
+    adopt: AdoptOption = False,
     source_admin: Annotated[
         str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
     ] = "",
@@ -100,7 +98,7 @@ def create(
     made = _settings_of(data, at, access)
     from_there = source_admin or ("" if source else _source_of(data))
     with asked_as(made, source, from_there) as client, byte_progress("copying") as advance:
-        own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), take_over) if store else None
+        own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None
         how = (client, data, made, partial(asked_as, made, ""), advance, own, volume or ())
         done = mirroring.renew(*how) if replace else mirroring.create(*how)
     if isinstance(done, mirroring.Renewed):
@@ -193,7 +191,7 @@ def set_store(
     store: Annotated[str, typer.Argument(metavar="STORE", help="s3://... or file:///...; none = use the source's store.")],
     server: ServerArgument = "",
     only: OnlyOption = None,
-    take_over: TakeOverOption = False,
+    adopt: AdoptOption = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Set, replace or remove the mirror's own object store."""
@@ -203,7 +201,7 @@ def set_store(
         if not client.mirror_status().mirrors:
             raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
         if store != "none":
-            mirror_store.claim(store, f"cluster {client.members().cluster_id}", client.volumes(), take_over=take_over)
+            mirror_store.claim(store, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
         client.set_mirror_store("" if store == "none" else store, mirror_store.choose(client, only or ()))
     say(
         "data is read from the source's store"

@@ -240,7 +240,7 @@ async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistic
 
 def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
     """Mount, and return when the mount ends. A restored cluster has another ID than the one in the store's ownership record. If
-    the old cluster no longer exists, this first takes over its objects. Raises ClientError."""
+    the old cluster no longer exists, this first adopts its objects. Raises ClientError."""
     from keelfs.admin.stores.store_owner import claim_at
     from keelfs.admin_client import asked
     from keelfs.client.assembly import ForeignObjects

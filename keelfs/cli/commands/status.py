@@ -197,7 +197,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             *((("name", reply.name),) if reply.role != SINGLE else ()),
             ("role", f"{reply.role} (term {reply.term})"),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
-            *(("store taken over", why) for why in reply.stores_lost),
+            *(("store adopted", why) for why in reply.stores_lost),
             *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),
             ("log index", f"{reply.index_applied} applied, {reply.index_checkpointed} checkpointed"),

@@ -270,7 +270,7 @@ def claim_volume(
     force: Annotated[bool, typer.Option("--force", help="Even if the other cluster may still run.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Take over a volume's objects from a lost cluster."""
+    """Adopt a volume's objects from a lost cluster."""
     from keelfs.admin.stores.store_owner import Effort, claim_at
 
     with asked(url, admin_at) as client:

@@ -46,7 +46,11 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
                 found, looking = looking.result(), None
                 foreign = next((one for one in found if one is not None), None) if found else foreign
         if foreign is not None and before is None:
-            _log.error("the volume's store was taken over, so writes are refused", cluster=foreign.cluster, volume=foreign.name)
+            _log.error(
+                "the volume's store was adopted by another owner, so writes are refused",
+                cluster=foreign.cluster,
+                volume=foreign.name,
+            )
         if foreign is not None or before is not None:
             with contextlib.suppress(FsError):  # the session has ended, and its report with it
                 await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))

@@ -18,7 +18,7 @@ def cluster_at(home: Path, store: str) -> Cluster:
     return Cluster(home, options=("--backup-check", "0"), store=store)
 
 
-def test_take_over_by_another_spelling_of_the_store_is_refused(home: Path) -> None:
+def test_adoption_by_another_spelling_of_the_store_is_refused(home: Path) -> None:
     os.symlink(home, home / "link")
     with Cluster(home) as cluster:
         cluster.start_mounted()
@@ -31,13 +31,11 @@ def test_take_over_by_another_spelling_of_the_store_is_refused(home: Path) -> No
             f"file://{home}/link/objects",
             f"file://{home}/./link/../{home.name}/objects",
         ):
-            refused = keelfs("volume", "load", home / "dump", copy, "--take-over", "--force", "--store", spelling, check=False)
+            refused = keelfs("volume", "load", home / "dump", copy, "--adopt", "--force", "--store", spelling, check=False)
             assert refused.returncode == 1, spelling
             assert "uses these objects" in refused.stderr
         shutil.copytree(home / "objects", home / "copied")
-        keelfs(
-            "volume", "load", home / "dump", copy, "--take-over", "--store", f"file://{home}/copied"
-        )  # these are nobody else's
+        keelfs("volume", "load", home / "dump", copy, "--adopt", "--store", f"file://{home}/copied")  # these are nobody else's
 
 
 def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(home: Path) -> None:
@@ -48,11 +46,11 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
         sync_file_system(first.mountpoint)
         keelfs("volume", "backup", "run", first.url)
         second.server.start()
-        restore = ("volume", "backup", "restore", f"file://{home}/first/../objects/", second.url, "--take-over")
+        restore = ("volume", "backup", "restore", f"file://{home}/first/../objects/", second.url, "--adopt")
         refused = keelfs(*restore, check=False)
         assert refused.returncode == 1
         assert "belong to volume 'test' of cluster" in refused.stderr
-        assert "still exists. To take over its objects, stop its cluster first" in refused.stderr
+        assert "still exists. To adopt its objects, stop its cluster first" in refused.stderr
 
         first.server.kill()  # as far as anybody can tell it is lost
         keelfs(*restore)
