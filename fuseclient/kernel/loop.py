@@ -50,7 +50,6 @@ from keelfs.fuseclient.kernel.negotiation import (
     needs_another_round,
     negotiate,
 )
-from keelfs.fuseclient.kernel.polling import Poller
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, routes
 
@@ -137,7 +136,6 @@ class KernelDriver:
         self._frame = memoryview(buffer)
         # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
         self._read: Callable[[], int | None] = functools.partial(io.FileIO(self._fd, closefd=False).readinto, buffer)
-        self._poller = Poller(self._read, self._options.poll_s)
 
     @property
     def fd(self) -> int:
@@ -216,15 +214,13 @@ class KernelDriver:
     # --- requests
 
     def _on_readable(self) -> None:
-        """Read requests until there are no more, or for `turn_s`. Poll only if no operation needs the event loop."""
+        """Read requests until there are no more, or for `turn_s`."""
         read, ended = self._read, self._ended
         assert ended is not None
         until_s = monotonic() + self._options.turn_s
         while not ended.done():
             try:
                 size = read()
-                if size is None and not self._pending:
-                    size = self._poller.poll()
             except OSError as failure:
                 if failure.errno not in _READ_AGAIN:
                     self._end(None if failure.errno in _GONE else failure)

@@ -49,7 +49,6 @@ class DriverOptions(NamedTuple):
     congestion_threshold: int = 48
     adaptive_readdirplus: bool = True  # the kernel requests attributes only for directories whose entries are used
     turn_s: float = 0.001  # how long requests are read before other tasks get their turn
-    poll_s: float = 0.00005  # how long to poll for the next request (polling.py)
     stop_grace_s: float = 10.0
     suid: bool = False  # set-id bits take effect on this mount
     wanted: int = int(WANTED)
