@@ -23,7 +23,6 @@ Frame: TypeAlias = memoryview
 Decoder: TypeAlias = "Callable[[Frame, int], Any]"
 
 _START: Final = p.IN_HEADER_BYTES
-_new: Any = tuple.__new__  # half the cost of a NamedTuple's own constructor; the number of fields is checked once, below
 
 
 class ProtocolError(ClientError):
@@ -282,7 +281,7 @@ def _fixed(request: Any, layout: struct.Struct) -> Decoder:
     def decode(frame: Frame, end: int) -> Any:
         if end < least:
             raise _short(request.__name__, end, least)
-        return _new(request, unpack(frame, _START))
+        return request._make(unpack(frame, _START))
 
     return decode
 
@@ -299,7 +298,7 @@ def _fixed_and_name(request: Any, layout: struct.Struct) -> Decoder:
         name = frame[start:end].tobytes()
         if name.find(0) != end - start - 1:
             raise ProtocolError(f"{request.__name__}: the name does not end with the only NUL")
-        return _new(request, (*unpack(frame, _START), name[:-1]))
+        return request(*unpack(frame, _START), name[:-1])
 
     return decode
 
@@ -308,8 +307,7 @@ def _named(frame: Frame, end: int) -> Named:
     name = frame[_START:end].tobytes()
     if name.find(0) != end - _START - 1 or not name:
         raise ProtocolError("the name does not end with the only NUL")
-    found: Named = _new(Named, (name[:-1],))
-    return found
+    return Named(name[:-1])
 
 
 def _empty(frame: Frame, end: int) -> Empty:
@@ -351,8 +349,7 @@ def _write(frame: Frame, end: int) -> Write:
     fh, offset, size, write_flags, lock_owner, flags = p.WRITE_IN.unpack_from(frame, _START)
     if size != end - start:
         raise ProtocolError(f"a write of {size} bytes carries {end - start}")
-    found: Write = _new(Write, (fh, offset, size, write_flags, lock_owner, flags, frame[start:end]))
-    return found
+    return Write(fh, offset, size, write_flags, lock_owner, flags, frame[start:end])
 
 
 def _setxattr(layout: struct.Struct) -> Decoder:

@@ -83,7 +83,7 @@ class Attr:
     def fields(self) -> AttrFields:
         """All fields, decoded once."""
         if self._fields is None:
-            self._fields = tuple.__new__(AttrFields, ATTR.unpack_from(self.raw))
+            self._fields = AttrFields._make(ATTR.unpack_from(self.raw))
         return self._fields
 
     def __eq__(self, other: object) -> bool:

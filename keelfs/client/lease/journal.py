@@ -124,7 +124,7 @@ class Journal:
         self._order.append(version)
         self._costs[version] = cost_bytes
         self.cost_bytes += cost_bytes
-        change = tuple.__new__(_Queued, (request, version, pack, attr, name, None, 0))  # half the time of _Queued(...)
+        change = _Queued(request, version, pack, attr, name)
         if pack is None and not self._queue and not self._is_stopped:
             self._ship(change)
             return
