@@ -17,10 +17,13 @@ from tests.kubernetes.harness.report import describe
 _CLUSTERS: list[Kubernetes] = []  # that run now
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent) and not any(map(item.get_closest_marker, ("soak", "timeout"))):
             item.add_marker(pytest.mark.timeout(900))  # the first test also installs the programs and starts the cluster
+        if "kubernetes" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.soak)  # building the images and starting the cluster take too long for `make test`
 
 
 @pytest.hookimpl(wrapper=True)
