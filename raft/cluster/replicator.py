@@ -268,7 +268,7 @@ class ClusterReplicator:
             self._driver.read(self._calls.add(done))
 
     async def read_barrier(self) -> int:
-        index: int = await self._ask(self._node.read)
+        index: int = await self._ask(lambda call: self._node.read(call))  # before `start` there is no node
         return index
 
     def trim(self, index: int) -> None:
@@ -312,7 +312,7 @@ class ClusterReplicator:
     @property
     def leading(self) -> bool:
         """The last value passed to `on_leading`."""
-        return self._events.leading
+        return hasattr(self, "_events") and self._events.leading
 
     def leader(self) -> Member | None:
         name = self._events.standing.leader if hasattr(self, "_events") else None  # the ports are open during recovery

@@ -151,6 +151,12 @@ async def test_a_read_barrier_reaches_everything_acknowledged(node: Node) -> Non
     assert node.state.index_applied >= index
 
 
+@pytest.mark.parametrize("kind", REPLICATORS)
+async def test_a_read_barrier_before_the_start_gets_stopped(kind: str, tmp_path: Path) -> None:
+    with pytest.raises(Stopped, match="not started"):
+        await REPLICATORS[kind](tmp_path / "raft", Recorder()).read_barrier()
+
+
 async def test_an_entry_that_is_too_large_is_refused_and_leaves_nothing(node: Node) -> None:
     before = node.replicator.status().index_last
     with pytest.raises(Refused) as refused:
