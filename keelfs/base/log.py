@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
+_METHODS: Final = {level: name for name, level in LEVELS.items()}
 _DISCARD: Final = logging.NullHandler()
 
 
@@ -37,7 +38,9 @@ class Logger:
     def log(self, level: int, event: str, /, *args: object, **fields: Any) -> None:
         # A thread may still be importing structlog, so the module may lack its functions.
         if getattr(sys.modules.get("structlog"), "is_configured", bool)():
-            sys.modules["structlog"].get_logger(self._name).log(level, event, *args, **fields)
+            # A program may have chosen structlog's generic wrapper, which has no `log` and takes no `args`.
+            write = getattr(sys.modules["structlog"].get_logger(self._name), _METHODS[level])
+            write(event % args if args else event, **fields)
         elif (standard := logging.getLogger(self._name)).isEnabledFor(level):
             exc_info = fields.pop("exc_info", None)
             words = [event % args if args else event, *(f"{name}={value!r}" for name, value in fields.items())]

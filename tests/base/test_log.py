@@ -7,6 +7,9 @@ import subprocess
 import sys
 
 import pytest
+import structlog
+
+from keelfs.base.log import get_logger
 
 TALKS = """
 import logging
@@ -59,6 +62,13 @@ print("structlog" in sys.modules)
 )
 def test_records_go_to_the_standard_library_until_structlog_is_configured(setup: str, expected: str) -> None:
     assert _stderr_of(setup) == expected
+
+
+def test_a_program_may_use_the_generic_wrapper_of_structlog() -> None:
+    structlog.configure(wrapper_class=structlog.BoundLogger)  # noqa: TID251  # as that program does
+    with structlog.testing.capture_logs() as records:
+        get_logger("keelfs.test").warning("%d%% full", 99, disk="sda")
+    assert records == [{"event": "99% full", "disk": "sda", "log_level": "warning"}]
 
 
 def test_json_lines() -> None:
