@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 _KNOWN_BYTES_MAX: Final = 32 << 20  # for some 3 TiB of large files
 _ENTRY_BYTES: Final = 128
 
-NO_DIGEST: Final = "it has no digest, so the cache group cannot verify it; write the file again, or warm it without --group"
+NO_DIGEST: Final = (
+    "it has no digest, so the cache group cannot verify it; run `keelfs compact --copy-sources` if the file was imported in "
+    "place, or else replace it with a copy from `cp --reflink=never`"
+)
 
 _log = get_logger(__name__)
 
