@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -70,6 +71,14 @@ def test_each_package_has_one_base_for_its_exceptions() -> None:
     classes = [node for path in MODULES for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ClassDef)]
     roots = {node.name for node in classes if {"Exception", "ValueError"} & {ast.unparse(base) for base in node.bases}}
     assert {name for name in roots if not name.startswith("_")} == BASES
+
+
+def test_the_state_machine_imports_no_library() -> None:
+    """Replicas must compute the same, whatever is installed. import-linter can only forbid libraries by name."""
+    nodes = [node for path in (ROOT / "keelfs/core").rglob("*.py") for node in ast.walk(ast.parse(path.read_text()))]
+    modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+    modules |= {node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)}
+    assert {module.partition(".")[0] for module in modules} - sys.stdlib_module_names == {"keelfs"}
 
 
 def test_no_two_test_files_have_one_name() -> None:
