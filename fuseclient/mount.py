@@ -37,10 +37,11 @@ from keelfs.client.assembly import (
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.router import Router
+from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.squash import Squash, SquashedFileSystem
+from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.client.statistics import endpoint
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -206,7 +207,8 @@ async def _serve_parts(
     if worker is not None:
         worker.journal.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
-    await start_background(config, meta, parts, files, stack, read_only=options.read_only)
+    operations: Operations = files if config.squash.who == "none" else SquashedCalls(files, config.squash)
+    await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)
     # Not later: once it is mounted, a look at the mountpoint would wait for this process.
     watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None else None
 
@@ -217,7 +219,7 @@ async def _serve_parts(
         log.info(event, url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
         ready()
 
-    serving = _DRIVERS[config.driver](config, options, files, meter)
+    serving = _DRIVERS[config.driver](config, options, operations, meter)
     async with serving as driver, _passthrough(config, meta, data, files, driver):
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
@@ -301,8 +303,6 @@ def _file_system(
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),
     )
-    if squashed:
-        return SquashedFileSystem(meta, data, config.squash, chosen, room=room)
     return FileSystem(meta, data, chosen, room=room)
 
 
@@ -317,17 +317,17 @@ class Driver(Protocol):
 
 @contextlib.asynccontextmanager
 async def _kernel_driver(
-    config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
+    config: MountConfig, options: kernel_mount.MountOptions, operations: Operations, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
-    wanted = WANTED | (InitFlag.POSIX_ACL if files.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
+    wanted = WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
     chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid)
     if config.worker is not None:
-        async with config.worker.driver(config.mountpoint, options, chosen, files, meter) as recording:
+        async with config.worker.driver(config.mountpoint, options, chosen, operations, meter) as recording:
             yield recording
         return
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:
-        driver = KernelDriver(mounted.fd, files, chosen, unmount=mounted.unmount, meter=meter)
+        driver = KernelDriver(mounted.fd, operations, chosen, unmount=mounted.unmount, meter=meter)
         reading_ahead = asyncio.create_task(_read_ahead(driver, mounted))
         yield driver
         reading_ahead.cancel()
@@ -356,11 +356,11 @@ async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None
 
 @contextlib.asynccontextmanager
 async def _pyfuse3_driver(
-    config: MountConfig, options: kernel_mount.MountOptions, files: FileSystem, meter: RequestMeter | None
+    config: MountConfig, options: kernel_mount.MountOptions, operations: Operations, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
     from keelfs.fuseclient.pyfuse3_driver import Pyfuse3Driver
 
-    yield Pyfuse3Driver(config.mountpoint, files, options, meter, acl=files.acl)
+    yield Pyfuse3Driver(config.mountpoint, operations, options, meter, acl=operations.acl)
 
 
 _DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}

@@ -100,7 +100,7 @@ class Adapter(pyfuse3.Operations):
         meter, began_s, waiting, value, code = self._meter, monotonic(), None, None, 0
         try:
             self._operations.check_lease()
-            value = getattr(self._operations, name)(*arguments, **options)
+            value = o.member(self._operations, name)(*arguments, **options)
             if inspect.iscoroutine(value):
                 value = eager.start(value)
             if inspect.isawaitable(value):

@@ -141,9 +141,9 @@ class KernelDriver:
     def fd(self) -> int:
         return self._fd
 
-    def call(self, wrapper: Operations) -> None:
+    def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
         """Send all requests to a wrapper of the operations. Call this before `serve`."""
-        self._port.operations = wrapper
+        self._port.operations = wrapper(self._port.operations)
 
     # --- lifetime
 
@@ -518,7 +518,7 @@ def request_name(opcode: Opcode) -> str:
 
 
 async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:
-    found = port.operations.read(ino, request.fh, request.offset, request.size)
+    found = port.operations.io.read(ino, request.fh, request.offset, request.size)
     return await found if inspect.isawaitable(found) else found
 
 

@@ -86,7 +86,7 @@ class Port:
     def close(self, ino: int, fh: int) -> None:
         """Release a file handle."""
         self.programs.closed(fh)
-        self.operations.release(ino, fh)
+        self.operations.locks.release(ino, fh)
 
     def ino(self, nodeid: int) -> int:
         return self.root if nodeid == p.ROOT_ID else nodeid
@@ -123,8 +123,8 @@ class Route:
 
 def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
-        return port.operations.getattr(ino, None)
-    return port.operations.lookup(ino, r.name, caller)
+        return port.operations.attributes.getattr(ino, None)
+    return port.operations.names.lookup(ino, r.name, caller)
 
 
 def _kills(port: Port, ino: int, caller: Caller) -> bool:
@@ -135,43 +135,43 @@ def _kills(port: Port, ino: int, caller: Caller) -> bool:
 
 def _create(port: Port, ino: int, r: codec.Create, caller: Caller) -> Any:
     flags = r.flags | OPEN_KILL_PRIV if r.open_flags & p.OPEN_KILL_SUIDGID else r.flags
-    return port.operations.create(ino, r.name, r.mode, r.umask, flags, caller)
+    return port.operations.io.create(ino, r.name, r.mode, r.umask, flags, caller)
 
 
 def _tmpfile(port: Port, ino: int, r: codec.Create, caller: Caller) -> Any:
-    return port.operations.tmpfile(ino, r.mode, r.umask, r.flags, caller)
+    return port.operations.io.tmpfile(ino, r.mode, r.umask, r.flags, caller)
 
 
 def _mkdir(port: Port, ino: int, r: codec.Mkdir, caller: Caller) -> Any:
-    return port.operations.mkdir(ino, r.name, r.mode, r.umask, caller)
+    return port.operations.names.mkdir(ino, r.name, r.mode, r.umask, caller)
 
 
 def _mknod(port: Port, ino: int, r: codec.Mknod, caller: Caller) -> Any:
-    return port.operations.mknod(ino, r.name, r.mode, r.umask, r.rdev, caller)
+    return port.operations.names.mknod(ino, r.name, r.mode, r.umask, r.rdev, caller)
 
 
 def _symlink(port: Port, ino: int, r: codec.Symlink, caller: Caller) -> Any:
-    return port.operations.symlink(ino, r.name, r.target, caller)
+    return port.operations.names.symlink(ino, r.name, r.target, caller)
 
 
 def _link(port: Port, ino: int, r: codec.Link, caller: Caller) -> Any:
-    return port.operations.link(port.ino(r.oldnodeid), ino, r.name, caller)
+    return port.operations.names.link(port.ino(r.oldnodeid), ino, r.name, caller)
 
 
 def _unlink(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
-    return port.operations.unlink(ino, r.name, caller)
+    return port.operations.names.unlink(ino, r.name, caller)
 
 
 def _rmdir(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
-    return port.operations.rmdir(ino, r.name, caller)
+    return port.operations.names.rmdir(ino, r.name, caller)
 
 
 def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
-    return port.operations.rename(ino, r.name, port.ino(r.newdir), r.newname, r.flags, caller)
+    return port.operations.names.rename(ino, r.name, port.ino(r.newdir), r.newname, r.flags, caller)
 
 
 def _readlink(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
-    return port.operations.readlink(ino)
+    return port.operations.names.readlink(ino)
 
 
 # --- calls: attributes
@@ -182,8 +182,8 @@ _NOT_A_CHANGE: Final = ~(p.FATTR_FH | p.FATTR_LOCKOWNER)
 
 def _getattr(port: Port, ino: int, r: codec.GetAttr, caller: Caller) -> Any:
     if r.getattr_flags & p.GETATTR_FH:
-        return port.operations.getattr(ino, r.fh)
-    found = port.operations.getattr(ino, None)
+        return port.operations.attributes.getattr(ino, r.fh)
+    found = port.operations.attributes.getattr(ino, None)
     return _of_program(found) if port.programs and port.programs.decides(ino, caller.pid) else found
 
 
@@ -217,11 +217,11 @@ def _setattr(port: Port, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
         mtime_ns=signed_ns(r.mtime, r.mtime_nsec),
         ctime_ns=signed_ns(r.ctime, r.ctime_nsec),
     )
-    return port.operations.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, caller)
+    return port.operations.attributes.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, caller)
 
 
 def _statx(port: Port, ino: int, r: codec.Statx, caller: Caller) -> Any:
-    return port.operations.getattr(ino, r.fh if r.getattr_flags & p.GETATTR_FH else None)
+    return port.operations.attributes.getattr(ino, r.fh if r.getattr_flags & p.GETATTR_FH else None)
 
 
 def _ioctl(port: Port, ino: int, r: codec.Ioctl, caller: Caller) -> Any:
@@ -229,28 +229,28 @@ def _ioctl(port: Port, ino: int, r: codec.Ioctl, caller: Caller) -> Any:
 
 
 def _access(port: Port, ino: int, r: codec.Access, caller: Caller) -> Any:
-    return port.operations.access(ino, r.mask, caller)
+    return port.operations.attributes.access(ino, r.mask, caller)
 
 
 def _getxattr(port: Port, ino: int, r: codec.GetXattr, caller: Caller) -> Any:
-    return port.operations.getxattr(ino, r.name, caller)
+    return port.operations.attributes.getxattr(ino, r.name, caller)
 
 
 def _listxattr(port: Port, ino: int, r: codec.ListXattr, caller: Caller) -> Any:
-    return port.operations.listxattr(ino, caller)
+    return port.operations.attributes.listxattr(ino, caller)
 
 
 def _setxattr(port: Port, ino: int, r: codec.SetXattr, caller: Caller) -> Any:
     kill_sgid = bool(r.setxattr_flags & p.SETXATTR_ACL_KILL_SGID)
-    return port.operations.setxattr(ino, r.name, r.value, r.flags, caller, kill_sgid)
+    return port.operations.attributes.setxattr(ino, r.name, r.value, r.flags, caller, kill_sgid)
 
 
 def _removexattr(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
-    return port.operations.removexattr(ino, r.name, caller)
+    return port.operations.attributes.removexattr(ino, r.name, caller)
 
 
 def _statfs(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
-    return port.operations.statfs(ino)
+    return port.operations.attributes.statfs(ino)
 
 
 # --- calls: files and directories
@@ -260,7 +260,7 @@ def _open(port: Port, ino: int, r: codec.Open, caller: Caller) -> Any:
     flags = r.flags
     if r.open_flags & p.OPEN_KILL_SUIDGID or (flags & os.O_TRUNC and _kills(port, ino, caller)):
         flags |= OPEN_KILL_PRIV
-    opening = port.operations.open(ino, flags, caller)
+    opening = port.operations.io.open(ino, flags, caller)
     if port.suid and r.flags & p.FMODE_EXEC and ino in port.replies.set_id:
         return _open_program(port, ino, opening, caller)
     return opening
@@ -273,14 +273,14 @@ async def _open_program(port: Port, ino: int, opening: Opened | Awaitable[Opened
 
 
 def _read(port: Port, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return port.operations.read(ino, r.fh, r.offset, r.size)
+    return port.operations.io.read(ino, r.fh, r.offset, r.size)
 
 
 def _write(port: Port, ino: int, r: codec.Write, caller: Caller) -> Any:
     # Releasing the view makes later accesses fail. Otherwise they would read the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILLS) or _kills(port, ino, caller)
-        return port.operations.write(ino, r.fh, r.offset, data, kill_priv)
+        return port.operations.io.write(ino, r.fh, r.offset, data, kill_priv)
 
 
 #: Writes that clear set-id bits and capabilities. Pages of a mapping are among them, because their author is unknown.
@@ -288,7 +288,7 @@ _KILLS: Final = p.WRITE_KILL_SUIDGID | p.WRITE_CACHE
 
 
 def _flush(port: Port, ino: int, r: codec.Flush, caller: Caller) -> Any:
-    return port.operations.flush(ino, r.fh, r.lock_owner)
+    return port.operations.locks.flush(ino, r.fh, r.lock_owner)
 
 
 def _fsync(port: Port, ino: int, r: codec.Fsync, caller: Caller) -> Any:
@@ -300,16 +300,16 @@ def _release(port: Port, ino: int, r: codec.Release, caller: Caller) -> Any:
 
 
 def _lseek(port: Port, ino: int, r: codec.Lseek, caller: Caller) -> Any:
-    return port.operations.lseek(ino, r.fh, r.offset, r.whence)
+    return port.operations.io.lseek(ino, r.fh, r.offset, r.whence)
 
 
 def _fallocate(port: Port, ino: int, r: codec.Fallocate, caller: Caller) -> Any:
-    return port.operations.fallocate(ino, r.fh, r.offset, r.length, r.mode, caller)
+    return port.operations.io.fallocate(ino, r.fh, r.offset, r.length, r.mode, caller)
 
 
 def _copy_file_range(port: Port, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
     target = port.ino(r.nodeid_out)
-    return port.operations.copy_range(ino, r.fh, r.offset, target, r.fh_out, r.offset_out, r.length, caller)
+    return port.operations.io.copy_range(ino, r.fh, r.offset, target, r.fh_out, r.offset_out, r.length, caller)
 
 
 def _copy_file_range_32(port: Port, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
@@ -327,36 +327,36 @@ def _range(r: codec.Lk) -> LockRange:
 
 
 def _getlk(port: Port, ino: int, r: codec.Lk, caller: Caller) -> Any:
-    return port.operations.getlk(ino, r.fh, _range(r))
+    return port.operations.locks.getlk(ino, r.fh, _range(r))
 
 
 def _setlk(port: Port, ino: int, r: codec.Lk, caller: Caller) -> Any:
-    return port.operations.setlk(ino, r.fh, _range(r), wait=False)
+    return port.operations.locks.setlk(ino, r.fh, _range(r), wait=False)
 
 
 async def _setlkw(port: Port, ino: int, r: codec.Lk, caller: Caller) -> None:
     lock = _range(r)
     if lock.kind == LOCK_RECORD and await locks_open_file(caller.pid):
         lock = lock._replace(pid=0)
-    waiting = port.operations.setlk(ino, r.fh, lock, wait=True)
+    waiting = port.operations.locks.setlk(ino, r.fh, lock, wait=True)
     if waiting is not None:
         await waiting
 
 
 def _opendir(port: Port, ino: int, r: codec.Open, caller: Caller) -> Any:
-    return port.operations.opendir(ino, caller)
+    return port.operations.listings.opendir(ino, caller)
 
 
 def _readdir(port: Port, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return port.operations.readdir(ino, r.fh, r.offset, plus=False)
+    return port.operations.listings.readdir(ino, r.fh, r.offset, plus=False)
 
 
 def _readdirplus(port: Port, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return port.operations.readdir(ino, r.fh, r.offset, plus=True)
+    return port.operations.listings.readdir(ino, r.fh, r.offset, plus=True)
 
 
 def _releasedir(port: Port, ino: int, r: codec.Release, caller: Caller) -> Any:
-    port.operations.releasedir(ino, r.fh)
+    port.operations.listings.releasedir(ino, r.fh)
 
 
 def _syncfs(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
@@ -468,7 +468,7 @@ def close_file(port: Port, ino: int, file: Opened) -> None:
 
 
 def close_directory(port: Port, ino: int, directory: Opened) -> None:
-    port.operations.releasedir(ino, directory.fh)
+    port.operations.listings.releasedir(ino, directory.fh)
 
 
 def close_created(port: Port, ino: int, made: tuple[Attr, Opened]) -> None:

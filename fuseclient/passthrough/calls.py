@@ -20,6 +20,7 @@ from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.files.open_files import flags_of
+from keelfs.client.operations import Operations, OperationsWrapper
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from keelfs.protos.lease_times import TRUSTED_S
 
@@ -42,11 +43,11 @@ _COUNTED_MAX: Final = 4096
 _NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # O_DIRECT would get the disk's rules of alignment
 
 
-class PassthroughCalls:
-    """Implements Operations. The calls that passthrough does not concern go straight to `files`."""
+class PassthroughCalls(OperationsWrapper):
+    """`inner`: `files`, or a wrapper of it."""
 
-    def __init__(self, files: FileSystem, copies: Copies) -> None:
-        self._files = files
+    def __init__(self, inner: Operations, files: FileSystem, copies: Copies) -> None:
+        super().__init__(inner)
         self._copies = copies
         self._handles = copies.handles
         self._in_use = copies.in_use
@@ -56,29 +57,17 @@ class PassthroughCalls:
         files.known.meta.events.in_effect.subscribe(self._in_effect)
         files.known.meta.events.reset.subscribe(self._reset)
 
-        self.root = files.root
-        self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = files.entry_ttl_s, files.negative_ttl_s, files.attr_ttl_s
-        self.attach_kernel, self.check_lease, self.is_cut_off = files.attach_kernel, files.check_lease, files.is_cut_off
-        self.looks_again, self.forget = files.looks_again, files.forget
-        self.mkdir, self.mknod, self.symlink, self.link = files.mkdir, files.mknod, files.symlink, files.link
-        self.unlink, self.rmdir, self.rename, self.readlink = files.unlink, files.rmdir, files.rename, files.readlink
-        self.getxattr, self.listxattr = files.getxattr, files.listxattr
-        self.setxattr, self.removexattr = files.setxattr, files.removexattr
-        self.access, self.getflags, self.setflags = files.access, files.getflags, files.setflags
-        self.statfs, self.syncfs, self.lseek, self.getlk = files.statfs, files.syncfs, files.lseek, files.getlk
-        self.opendir, self.releasedir, self.fsyncdir = files.opendir, files.releasedir, files.fsyncdir
-
     # open and close
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        return await self._with_backing(ino, flags, await result_of(self._files.open(ino, flags, caller)))
+        return await self._with_backing(ino, flags, await result_of(self._inner.io.open(ino, flags, caller)))
 
     async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
-        attr, opened = await self._files.create(parent, name, mode, umask, flags, caller)
+        attr, opened = await self._inner.io.create(parent, name, mode, umask, flags, caller)
         return attr, await self._with_backing(attr.ino, flags, opened)
 
     async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
-        attr, opened = await self._files.tmpfile(parent, mode, umask, flags, caller)
+        attr, opened = await self._inner.io.tmpfile(parent, mode, umask, flags, caller)
         return attr, await self._with_backing(attr.ino, flags, opened)
 
     async def _with_backing(self, ino: int, flags: int, opened: Opened) -> Opened:
@@ -121,7 +110,7 @@ class PassthroughCalls:
             if count >= size:
                 self._read_bytes.drop(ino)
                 self._copies.was_read(ino, size)
-        self._files.release(ino, fh)
+        self._inner.locks.release(ino, fh)
 
     # data
 
@@ -130,25 +119,25 @@ class PassthroughCalls:
         if copy is not None and self._handles.backing(ino):
             return self._read_copy(copy, fh, offset, size)
         self._read_bytes.put(ino, (self._read_bytes.get(ino) or 0) + size)
-        return self._files.read(ino, fh, offset, size)
+        return self._inner.io.read(ino, fh, offset, size)
 
     async def _read_copy(self, copy: Copy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         """Only the copy has what was written through mappings."""
         if await copy.caught_up():
             return [await copy.read(offset, size)]
-        return await result_of(self._files.read(copy.ino, fh, offset, size))
+        return await result_of(self._inner.io.read(copy.ino, fh, offset, size))
 
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         copy = self._copies.table.get(ino)
         if copy is not None and copy.is_in_use:
             start = self._size(ino) if flags_of(fh) & os.O_APPEND else offset
-            return self._written(copy, fh, start, len(data), self._files.write(ino, fh, offset, data, kill_priv))
+            return self._written(copy, fh, start, len(data), self._inner.io.write(ino, fh, offset, data, kill_priv))
         if copy is not None:
             self._copies.drop(copy)
-        return self._files.write(ino, fh, offset, data, kill_priv)
+        return self._inner.io.write(ino, fh, offset, data, kill_priv)
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        writing = self._files.written_before(ino, fh, offset, count)
+        writing = self._inner.written_before(ino, fh, offset, count)
         return self._written(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
 
     async def _written(self, copy: Copy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
@@ -167,10 +156,10 @@ class PassthroughCalls:
         return 0 if file is None else file.data.size
 
     def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]:
-        return self._changing(ino, self._files.setattr(ino, changes, fh, caller))
+        return self._changing(ino, self._inner.attributes.setattr(ino, changes, fh, caller))
 
     def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]:
-        return self._changing(ino, self._files.fallocate(ino, fh, offset, length, mode, caller))
+        return self._changing(ino, self._inner.io.fallocate(ino, fh, offset, length, mode, caller))
 
     def _changing(self, ino: int, changing: Awaitable[T]) -> Awaitable[T]:
         return self._changed(ino, changing) if ino in self._copies.table else changing
@@ -188,17 +177,17 @@ class PassthroughCalls:
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
     ) -> int:
         await self._write_back(ino)
-        return await self._changed(ino2, self._files.copy_range(ino, fh, offset, ino2, fh2, offset2, length, caller))
+        return await self._changed(ino2, self._inner.io.copy_range(ino, fh, offset, ino2, fh2, offset2, length, caller))
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
         if ino in self._in_use and flags_of(fh) & os.O_ACCMODE:
-            return self._after_mappings(ino, partial(self._files.flush, ino, fh, lock_owner))
-        return self._files.flush(ino, fh, lock_owner)
+            return self._after_mappings(ino, partial(self._inner.locks.flush, ino, fh, lock_owner))
+        return self._inner.locks.flush(ino, fh, lock_owner)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         if ino in self._in_use:
-            return self._after_mappings(ino, partial(self._files.fsync, ino, fh, datasync))
-        return self._files.fsync(ino, fh, datasync)
+            return self._after_mappings(ino, partial(self._inner.fsync, ino, fh, datasync))
+        return self._inner.fsync(ino, fh, datasync)
 
     async def _after_mappings(self, ino: int, store: Callable[[], Awaitable[None] | None]) -> None:
         try:
@@ -212,23 +201,23 @@ class PassthroughCalls:
             raise FsError(errno.EIO, "data that was written through a mapping could not be stored")
 
     def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None:
-        return (self._lock_copy if ino in self._in_use else self._files.setlk)(ino, fh, lock, wait=wait)
+        return (self._lock_copy if ino in self._in_use else self._inner.locks.setlk)(ino, fh, lock, wait=wait)
 
     async def _lock_copy(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
         with contextlib.suppress(FsError):  # the next fsync reports it
             await self._write_back(ino)
-        await result_of(self._files.setlk(ino, fh, lock, wait=wait))
+        await result_of(self._inner.locks.setlk(ino, fh, lock, wait=wait))
         with contextlib.suppress(asyncio.CancelledError):  # a signal must not hide that the program has the lock
             await self._shown(ino)
 
     # attributes
 
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
-        found = self._files.getattr(ino, fh)
+        found = self._inner.attributes.getattr(ino, fh)
         return self._described(found) if self._in_use else found
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
-        found = self._files.lookup(parent, name, caller)
+        found = self._inner.names.lookup(parent, name, caller)
         return self._looked_up(found) if self._in_use else found
 
     async def _looked_up(self, found: Attr | Awaitable[Attr | None] | None) -> Attr | None:
@@ -243,7 +232,7 @@ class PassthroughCalls:
         return attr
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
-        found = self._files.readdir(ino, fh, cookie, plus=plus)
+        found = self._inner.listings.readdir(ino, fh, cookie, plus=plus)
         return self._listed(found) if plus and self._in_use else found
 
     async def _listed(self, found: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:

@@ -42,7 +42,7 @@ async def passing_through(
         return
     parts = Parts(files.known, files.io, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
     copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
-    driver.call(PassthroughCalls(files, copies))
+    driver.wrap(lambda inner: PassthroughCalls(inner, files, copies))
     await copies.start()
     yield
     files.has_lost |= not await copies.close()

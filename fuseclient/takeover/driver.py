@@ -19,8 +19,8 @@ from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from keelfs.client.filesystem import FileSystem
-    from keelfs.client.operations import Caller
+    from keelfs.client.files.metadata_cache import MetadataCache
+    from keelfs.client.operations import Caller, Operations
     from keelfs.client.statistics.meter import RequestMeter
     from keelfs.fuseclient.kernel import codec
     from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
@@ -53,7 +53,8 @@ class RecordingDriver(KernelDriver):
     def __init__(
         self,
         connection: Connection,
-        files: FileSystem,
+        operations: Operations,
+        caches: MetadataCache,
         options: DriverOptions,
         journal: Journal,
         *,
@@ -61,24 +62,17 @@ class RecordingDriver(KernelDriver):
         meter: RequestMeter | None,
     ) -> None:
         self._resends = connection.resends
-        super().__init__(connection.fd, files, options, unmount=unmount, meter=meter)
+        super().__init__(connection.fd, operations, options, unmount=unmount, meter=meter)
         if not self._resends:
             self._read_into(connection.buffer)
         self._connection = connection
-        self._files = files
+        self._caches = caches
         self._journal = journal
         self._recorded = journal.requests
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
         #: Handles of earlier workers, by the request that opened them.
         self._opened_by = {handle.unique: (handle.ino, fh) for fh, handle in journal.handles.items()}
-        release = files.release
-
-        def release_recorded(ino: int, fh: int) -> None:
-            journal.closed(fh)
-            release(ino, fh)
-
-        files.release = release_recorded
 
     def begin(self, agreed: Negotiated, *, continues: bool) -> None:
         """Call this before `serve`. `continues`: an earlier worker has served the connection."""
@@ -92,9 +86,9 @@ class RecordingDriver(KernelDriver):
         if not self._resends:
             for unique in self._recorded.tries:
                 self._connection.refuse(unique)
-        self._port.nodes.add_all(self._files.known.files)
-        self._files.known.forget_all()
-        self._files.known.reconnected()
+        self._port.nodes.add_all(self._caches.files)
+        self._caches.forget_all()
+        self._caches.reconnected()
 
     async def serve(self) -> None:
         asyncio.get_running_loop().call_soon(self._receive_resent)

@@ -51,7 +51,7 @@ async def recover(journal: Journal, worker: WorkerSession, files: FileSystem) ->
     journal.writes.inherited.clear()
     for key, fh in journal.inherited_locks:
         if fh not in journal.handles and fh in journal.locks.get(key, ()):  # closed, but the lock was not released yet
-            files.release(key.ino, fh)
+            files.locks.release(key.ino, fh)
     for file in opened:
         files.io.adopted(file)
     if journal.changes.loss_slot is not None:

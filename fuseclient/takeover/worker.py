@@ -20,6 +20,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.client.lease.router import Router
+from keelfs.client.operations import Operations
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import InitFlag
@@ -72,6 +73,7 @@ class Worker:
 
     _session: WorkerSession
     _data: StoreDataPath
+    _files: FileSystem
 
     def __init__(
         self,
@@ -138,7 +140,7 @@ class Worker:
 
     async def recover(self, data: StoreDataPath, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the file system to the journal, and give it the state of earlier workers."""
-        journal, self._data = self.journal, data
+        journal, self._data, self._files = self.journal, data, files
         journal.writes.store = data.store
         journal.writes.bytes_max = min(journal.writes.bytes_max, dirty_bytes_max)
         files.locks.log = journal
@@ -154,7 +156,7 @@ class Worker:
         mountpoint: Path,
         options: kernel_mount.MountOptions,
         chosen: DriverOptions,
-        files: FileSystem,
+        operations: Operations,
         meter: RequestMeter | None,
     ) -> AsyncIterator[RecordingDriver]:
         connection, saved = await self._open(mountpoint, options, chosen)
@@ -163,7 +165,13 @@ class Worker:
         mounted.set_read_ahead()
         is_owner = self._replace_holder is not None
         driver = RecordingDriver(
-            connection, files, chosen, self.journal, unmount=mounted.unmount if is_owner else None, meter=meter
+            connection,
+            operations,
+            self._files.known,
+            chosen,
+            self.journal,
+            unmount=mounted.unmount if is_owner else None,
+            meter=meter,
         )
         driver.begin(saved.agreed, continues=self.continues)
         loop = asyncio.get_running_loop()

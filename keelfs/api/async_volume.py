@@ -252,7 +252,7 @@ class AsyncVolume:
         with OsErrors(path):
             paths = await self._paths()
             size, blocks, free, files, files_free, name_max = await paths.at(
-                path, lambda attr: result_of(paths.files.statfs(attr.ino))
+                path, lambda attr: result_of(paths.files.attributes.statfs(attr.ino))
             )
             flags = os.ST_RDONLY if paths.client.is_read_only else 0
             return os.statvfs_result((size, size, blocks, free, free, files, files_free, files_free, flags, name_max))
@@ -290,7 +290,7 @@ class AsyncVolume:
             paths.require_writable()
             if changes.valid & FATTR_SIZE and stat.S_ISREG(mode_of(attr)):
                 await paths.require(attr, os.W_OK)  # before the client drops unstored data beyond the new end
-            await shielded(paths.files.setattr(attr.ino, changes, None, paths.caller))
+            await shielded(paths.files.attributes.setattr(attr.ino, changes, None, paths.caller))
 
         with OsErrors(path):
             paths = await self._paths()
@@ -359,7 +359,7 @@ class AsyncVolume:
             paths = await self._paths()
             place = await paths.place(path)
             paths.require_writable()
-            await shielded(paths.files.rmdir(place.parent.ino, place.name, paths.caller))
+            await shielded(paths.files.names.rmdir(place.parent.ino, place.name, paths.caller))
 
     @on_loop
     async def rmtree(self, path: AnyPath) -> None:
@@ -392,7 +392,7 @@ class AsyncVolume:
         async def link(attr: Attr) -> None:
             place = await paths.free(dst)
             await paths.require_linkable(attr)
-            await shielded(paths.files.link(attr.ino, place.parent.ino, place.name, paths.caller))
+            await shielded(paths.files.names.link(attr.ino, place.parent.ino, place.name, paths.caller))
 
         with OsErrors(src, dst):
             paths = await self._paths()
@@ -404,7 +404,7 @@ class AsyncVolume:
         with OsErrors(target, path):
             paths, raw = await self._paths(), encoded(target)
             place = await paths.free(path)
-            await shielded(paths.files.symlink(place.parent.ino, place.name, raw, paths.caller))
+            await shielded(paths.files.names.symlink(place.parent.ino, place.name, raw, paths.caller))
 
     @on_loop
     async def readlink(self, path: AnyPath) -> str:
@@ -413,7 +413,7 @@ class AsyncVolume:
         async def read(attr: Attr) -> bytes:
             if not stat.S_ISLNK(mode_of(attr)):
                 raise FsError(errno.EINVAL)
-            return await result_of(paths.files.readlink(attr.ino))
+            return await result_of(paths.files.names.readlink(attr.ino))
 
         with OsErrors(path):
             paths = await self._paths()
@@ -426,7 +426,7 @@ class AsyncVolume:
         async def clone(attr: Attr) -> None:
             place = await paths.free(dst, directory=is_directory(attr))
             await paths.files.syncfs()
-            await shielded(paths.files.clone(attr.ino, place.parent.ino, place.name, paths.caller))
+            await shielded(paths.files.names.clone(attr.ino, place.parent.ino, place.name, paths.caller))
 
         with OsErrors(src, dst):
             paths = await self._paths()
@@ -456,7 +456,7 @@ class AsyncVolume:
         with OsErrors(path):
             paths = await self._paths()
             found = await paths.at(
-                path, lambda attr: result_of(paths.files.listxattr(attr.ino, paths.caller)), follow=follow_symlinks
+                path, lambda attr: result_of(paths.files.attributes.listxattr(attr.ino, paths.caller)), follow=follow_symlinks
             )
             return [os.fsdecode(name) for name in found.split(b"\0") if name]
 

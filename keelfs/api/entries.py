@@ -100,14 +100,14 @@ async def listing(paths: Paths, directory: Attr) -> list[DirItem]:
 async def batches(paths: Paths, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
     """The same in parts, without the checks. `plus`: with attributes. A caller that may stop early must close it."""
     files, cookie = paths.files, 0
-    fh = (await result_of(files.opendir(ino, paths.caller))).fh
+    fh = (await result_of(files.listings.opendir(ino, paths.caller))).fh
     try:
-        while batch := await result_of(files.readdir(ino, fh, cookie, plus=plus)):
+        while batch := await result_of(files.listings.readdir(ino, fh, cookie, plus=plus)):
             cookie = batch[-1].cookie
             yield [item for item in batch if item.name not in DOTS]
             await asyncio.sleep(0)
     finally:
-        files.releasedir(ino, fh)
+        files.listings.releasedir(ino, fh)
 
 
 async def listing_with_attributes(paths: Paths, directory: Attr) -> list[DirItem]:
@@ -122,7 +122,7 @@ async def listing_with_attributes(paths: Paths, directory: Attr) -> list[DirItem
 
     async def complete(at: int) -> None:
         try:
-            items[at] = items[at]._replace(attr=await result_of(paths.files.getattr(items[at].ino, None)))
+            items[at] = items[at]._replace(attr=await result_of(paths.files.attributes.getattr(items[at].ino, None)))
         except FsError as error:
             if not is_gone(error):
                 raise

@@ -28,17 +28,17 @@ class FileHandle:
 
     def close(self) -> None:
         """Release the handle and its locks, without waiting for written data. A file without a name is removed."""
-        self.files.release(self.ino, self.fh)
+        self.files.locks.release(self.ino, self.fh)
 
     def getattr(self) -> Awaitable[Attr]:
-        return result_of(self.files.getattr(self.ino, self.fh))
+        return result_of(self.files.attributes.getattr(self.ino, self.fh))
 
     async def setattr(self, changes: Changes, caller: Caller) -> None:
-        await self.files.setattr(self.ino, changes, self.fh, caller)
+        await self.files.attributes.setattr(self.ino, changes, self.fh, caller)
 
     def read_once(self, offset: int, size: int) -> Awaitable[Sequence[Buffer]]:
         """One request. The buffers hold fewer than `size` bytes only at the end of the file."""
-        return result_of(self.files.read(self.ino, self.fh, offset, size))
+        return result_of(self.files.io.read(self.ino, self.fh, offset, size))
 
     async def read(self, offset: int, size: int) -> bytes:
         """`size` bytes, fewer only at the end of the file."""
@@ -48,7 +48,7 @@ class FileHandle:
 
     def write_once(self, offset: int, data: memoryview, *, kill_privileges: bool = False) -> Awaitable[int]:
         """One request. Returns the number of bytes written, which falls short just below a quota."""
-        return result_of(self.files.write(self.ino, self.fh, offset, data, kill_privileges))
+        return result_of(self.files.io.write(self.ino, self.fh, offset, data, kill_privileges))
 
     async def write(self, offset: int, data: bytes) -> None:
         """Write all of `data`."""
@@ -63,14 +63,14 @@ class FileHandle:
         done = 0
         while done < size:
             places = (source.ino, source.fh, start + done, self.ino, self.fh, offset + done)
-            if not (count := await self.files.copy_range(*places, size - done, caller)):
+            if not (count := await self.files.io.copy_range(*places, size - done, caller)):
                 break
             done += count
         return done
 
     def flush(self) -> Awaitable[None]:
         """Store the written data, as close(2) does."""
-        return result_of(self.files.flush(self.ino, self.fh, 0))
+        return result_of(self.files.locks.flush(self.ino, self.fh, 0))
 
     def fsync(self) -> Awaitable[None]:
         return result_of(self.files.fsync(self.ino, self.fh, False))

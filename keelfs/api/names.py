@@ -39,7 +39,9 @@ async def open_file(paths: Paths, path: AnyPath, flags: int, mode: int) -> tuple
             if place.attr is not None:
                 return place.attr.ino, await _open_existing(paths, place, flags)
             paths.require_writable()
-            attr, opened = await paths.files.create(place.parent.ino, place.name, mode & 0o7777, umask(), flags, paths.caller)
+            attr, opened = await paths.files.io.create(
+                place.parent.ino, place.name, mode & 0o7777, umask(), flags, paths.caller
+            )
             return attr.ino, opened.fh
         except FsError as error:
             tries += 1
@@ -64,20 +66,20 @@ async def _open_existing(paths: Paths, place: Place, flags: int) -> int:
         paths.require_writable()
     await paths.require(attr, wanted)
     paths.files.known.pages.drop(attr.ino)  # or the file system assumes that no read follows
-    return (await paths.files.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
+    return (await paths.files.io.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
 
 
 async def open_unnamed(paths: Paths, directory: AnyPath, flags: int, mode: int) -> tuple[int, int]:
     """The same with O_TMPFILE."""
     parent = await paths.find(directory)
     paths.require_writable()
-    attr, opened = await paths.files.tmpfile(parent.ino, mode & 0o7777, umask(), flags | os.O_DIRECT, paths.caller)
+    attr, opened = await paths.files.io.tmpfile(parent.ino, mode & 0o7777, umask(), flags | os.O_DIRECT, paths.caller)
     return attr.ino, opened.fh
 
 
 async def mkdir(paths: Paths, path: AnyPath, mode: int) -> None:
     place = await paths.free(path, directory=True)
-    await shielded(paths.files.mkdir(place.parent.ino, place.name, mode & 0o7777, umask(), paths.caller))
+    await shielded(paths.files.names.mkdir(place.parent.ino, place.name, mode & 0o7777, umask(), paths.caller))
 
 
 async def makedirs(paths: Paths, path: bytes, mode: int, *, exist_ok: bool) -> None:
@@ -114,7 +116,7 @@ async def unlink(paths: Paths, path: AnyPath) -> None:
     paths.require_writable()
     if is_directory(place.existing()) and place.needs_directory:
         raise FsError(errno.EISDIR)
-    await shielded(paths.files.unlink(place.parent.ino, place.name, paths.caller))
+    await shielded(paths.files.names.unlink(place.parent.ino, place.name, paths.caller))
 
 
 async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) -> None:
@@ -129,7 +131,9 @@ async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) 
     if (source.needs_directory or target.needs_directory) and not is_directory(source.attr):
         raise FsError(errno.ENOTDIR)
     flags = 0 if replace else RENAME_NOREPLACE
-    await shielded(paths.files.rename(source.parent.ino, source.name, target.parent.ino, target.name, flags, paths.caller))
+    await shielded(
+        paths.files.names.rename(source.parent.ino, source.name, target.parent.ino, target.name, flags, paths.caller)
+    )
 
 
 async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> None:
@@ -140,14 +144,14 @@ async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> No
     parent = place.parent.ino
     if place.attr is None or not replace:
         try:
-            await files.link(ino, parent, place.name, caller)
+            await files.names.link(ino, parent, place.name, caller)
             return
         except FsError as error:
             if error.errno != errno.EEXIST or not replace:
                 raise
     if not (terms := paths.client.meta.terms).read_write:
         raise terms.wrong_mode()
-    await files.link_over(ino, parent, place.name, caller)
+    await files.names.link_over(ino, parent, place.name, caller)
 
 
 async def remove_tree(paths: Paths, path: AnyPath) -> None:
@@ -162,7 +166,7 @@ async def remove_tree(paths: Paths, path: AnyPath) -> None:
     while pending:
         parent, name, shown, is_empty = pending.pop()
         if is_empty:
-            await _unless_gone(shown, files.rmdir(parent, name, paths.caller))
+            await _unless_gone(shown, files.names.rmdir(parent, name, paths.caller))
         else:
             pending.append((parent, name, shown, True))
             with contextlib.suppress(FileNotFoundError), OsErrors(shown):
@@ -171,7 +175,7 @@ async def remove_tree(paths: Paths, path: AnyPath) -> None:
 
 async def _empty(paths: Paths, parent: int, name: bytes, shown: str, pending: list[tuple[int, bytes, str, bool]]) -> None:
     """Remove the files of a directory, and add its directories to `pending`."""
-    if (directory := await result_of(paths.files.lookup(parent, name, paths.caller))) is None:
+    if (directory := await result_of(paths.files.names.lookup(parent, name, paths.caller))) is None:
         return
     others = []
     for item in await listing(paths, directory):
@@ -185,7 +189,7 @@ async def _empty(paths: Paths, parent: int, name: bytes, shown: str, pending: li
 
 
 async def _unlink_item(paths: Paths, parent: int, shown: str, item: DirItem) -> None:
-    await _unless_gone(posixpath.join(shown, os.fsdecode(item.name)), paths.files.unlink(parent, item.name, paths.caller))
+    await _unless_gone(posixpath.join(shown, os.fsdecode(item.name)), paths.files.names.unlink(parent, item.name, paths.caller))
 
 
 async def _unless_gone(shown: str, removal: Coroutine[None, None, None]) -> None:

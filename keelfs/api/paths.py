@@ -79,7 +79,7 @@ class Paths:
     async def place(self, path: AnyPath, *, follow: bool = False, creates: bool = False) -> Place:
         """`follow`: also a symbolic link in the last name. `creates`: for an open that may create a file."""
         files, raw = self.files, encoded(path)
-        above, way = [await result_of(files.getattr(files.root, None))], list[bytes]()
+        above, way = [await result_of(files.attributes.getattr(files.root, None))], list[bytes]()
         names, slash, links = _reversed_names(raw), raw.endswith(b"/"), 0
         while True:
             name, parent = names.pop(), above[-1]
@@ -90,14 +90,14 @@ class Paths:
                 del above[-1], way[-1]
             if creates and slash and not names and name not in DOTS:
                 raise FsError(errno.EISDIR)
-            attr = above[-1] if name in DOTS else await result_of(files.lookup(parent.ino, name, self.caller))
+            attr = above[-1] if name in DOTS else await result_of(files.names.lookup(parent.ino, name, self.caller))
             if attr is not None and stat.S_ISLNK(mode_of(attr)) and (names or follow):
                 links += 1
                 if links > _LINKS_MAX:
                     raise FsError(errno.ELOOP)
                 if not names:
                     self.require_trusted(parent, attr, "symlinks")
-                target = await result_of(files.readlink(attr.ino))
+                target = await result_of(files.names.readlink(attr.ino))
                 if target.startswith(b"/"):
                     raise FsError(errno.EXDEV, _LEAVES)
                 slash = slash or (not names and target.endswith(b"/"))

@@ -49,11 +49,11 @@ async def get(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
     name = name_of(attribute)
     if not name.startswith(_PUBLIC):
         await paths.require(attr, os.R_OK)
-    return await result_of(paths.files.getxattr(attr.ino, name, paths.caller))
+    return await result_of(paths.files.attributes.getxattr(attr.ino, name, paths.caller))
 
 
 async def remove(paths: Paths, attr: Attr, attribute: AnyPath) -> None:
-    await shielded(paths.files.removexattr(attr.ino, await _changeable(paths, attr, attribute), paths.caller))
+    await shielded(paths.files.attributes.removexattr(attr.ino, await _changeable(paths, attr, attribute), paths.caller))
 
 
 async def _changeable(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
@@ -72,7 +72,7 @@ async def put(paths: Paths, attr: Attr, attribute: AnyPath, value: bytes, flags:
     name = await _changeable(paths, attr, attribute)
     if name == acl.DEFAULT and value in (b"", acl.encode(())) and stat.S_ISREG(mode_of(attr)):
         return  # Linux lets anybody remove what a file cannot have
-    await shielded(paths.files.setxattr(attr.ino, name, bytes(value), flags, paths.caller))
+    await shielded(paths.files.attributes.setxattr(attr.ino, name, bytes(value), flags, paths.caller))
 
 
 def acl_name(default: bool) -> bytes:

@@ -30,6 +30,7 @@ from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.shelter import Shelter
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
+from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.slice_service import MetaSliceService
@@ -156,10 +157,13 @@ async def start_background(
     stack: contextlib.AsyncExitStack,
     *,
     read_only: bool,
+    wrapper: Operations | None = None,
 ) -> None:
-    """Start to prefetch, to watch who owns the store, and to delete the objects that are no longer needed."""
-    await files.learn_root()
-    await stack.enter_async_context(warming(files, parts.data, wants_cache=bool(config.cache_bytes), learns=config.prefetch))
+    """Start to prefetch, to watch who owns the store, and to delete the objects that are no longer needed. `wrapper`: what
+    callers use in place of `files`."""
+    await files.attributes.learn_root()
+    attributes, wants_cache = (wrapper or files).attributes, bool(config.cache_bytes)
+    await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
     if not read_only:
         stack.push_async_callback(cancel_all, [asyncio.create_task(watch_owner(meta, parts.store, config.url.volume))])
     if not read_only and meta.terms.read_write:

@@ -1,14 +1,13 @@
-"""The file system of a mount: implements the interface that drivers call (operations.py), assembled from its parts.
+"""The file system of a client: joins the parts in files/, and implements the interface that drivers call (operations.py).
 
-    namespace.py    names: lookup, create, mkdir, link, unlink, rename, readlink
-    listings.py     directories: readdir, prefetch
-    attributes.py   getattr, setattr, extended attributes, statfs
-    idle_changes.py attribute changes that have no effect
-    file_io.py      open files: open, read, write, flush, release
-    locks.py        locks between mounts, and their handling in flush and release
-    metadata_cache.py    the caches they share, and how notifications and answers update them
+    names       namespace.py       lookup, mkdir, link, unlink, rename, readlink
+    attributes  attributes.py      getattr, setattr, extended attributes, statfs
+    io          file_io.py         create, open, read, write
+    locks       locks.py           locks between mounts; flush and release, which give them up
+    listings    listings.py        opendir, readdir
+    known       metadata_cache.py  the caches that they share
 
-The parts' methods are assigned directly as attributes, with no wrapper call: every request takes this path.
+Callers use the parts directly, as in `files.io.read`. Only what needs several parts, such as fsync, is a method here.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
 
     from keelfs.client.data.data_api import DataPath
     from keelfs.client.files.quota_reservation import QuotaReservation
-    from keelfs.client.operations import Caller, KernelCache
+    from keelfs.client.operations import KernelCache
     from keelfs.client.session.meta_api import MetaApi
     from keelfs.client.session.terms import Terms
 
@@ -76,14 +75,6 @@ def _caches(meta: MetaApi, data: DataPath, room: QuotaReservation | None, option
     )
 
 
-class VirtualXattrs(Protocol):
-    """Extended attributes that the mount computes. Their names begin with `prefix`, and their callers are not squashed."""
-
-    prefix: bytes
-
-    def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
-
-
 class LocalCopies(Protocol):
     """The copies of whole files that a mount with passthrough keeps, as warm-up uses them."""
 
@@ -97,7 +88,6 @@ class FileSystem:
 
     has_lost = False
     copies: LocalCopies | None = None  # with passthrough
-    virtual: VirtualXattrs | None = None  # with warm-up
 
     def __init__(
         self,
@@ -114,52 +104,14 @@ class FileSystem:
         self._data = data
         known = self.known = _caches(meta, data, room, options)
         times = self._times = AccessTimes(known, options.atime)
-        names = Namespace(known, listings := Listings(known, times, clock, options.page_entries))
-        files = self.io = FileIo(known, names, times)
-        locks = self.locks = Locks(known, files)
-        idle = self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
-        attributes = Attributes(known, files, idle, clock, options.acl)
-        meta.events.reset.subscribe(self.reset)
+        self.listings = Listings(known, times, clock, options.page_entries)
+        self.names = Namespace(known, self.listings)
+        self.io = FileIo(known, self.names, times)
+        self.locks = Locks(known, self.io)
+        self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
+        self.attributes = Attributes(known, self.io, self._idle, clock, options.acl)
         self.check_lease = meta.check_lease
-
-        self.lookup = names.lookup
-        self.mkdir = names.mkdir
-        self.mknod = names.mknod
-        self.symlink = names.symlink
-        self.link, self.link_over = names.link, names.link_over
-        self.clone = names.clone
-        self.unlink = names.unlink
-        self.rmdir = names.rmdir
-        self.rename = names.rename
-        self.readlink = names.readlink
-
-        self.getattr = attributes.getattr
-        self.setattr = attributes.setattr
-        self.access = attributes.access
-        self.stored_xattr = attributes.getxattr
-        self.listxattr = attributes.listxattr
-        self.setxattr = attributes.setxattr
-        self.removexattr = attributes.removexattr
-        self.getflags = attributes.getflags
-        self.setflags = attributes.setflags
-        self.statfs, self.learn_root = attributes.statfs, attributes.learn_root
-
-        self.create = files.create
-        self.tmpfile = files.tmpfile
-        self.open = files.open
-        self.read = files.read
-        self.write = files.write
-        self.flush = locks.flush
-        self.release = locks.release
-        self.getlk = locks.getlk
-        self.setlk = locks.setlk
-        self.lseek = files.lseek
-        self.fallocate = files.fallocate
-        self.copy_range = files.copy_range
-
-        self.opendir = listings.opendir
-        self.readdir = listings.readdir
-        self.releasedir = listings.releasedir
+        meta.events.reset.subscribe(self.reset)
         known.always_asks = self._is_strong = options.strong
         self._is_uncached = False
         self._follow_right_to_cache()
@@ -198,11 +150,6 @@ class FileSystem:
         for ino in inodes:
             pages.drop(ino)
             former.drop(ino)
-
-    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        if self.virtual is not None and name.startswith(self.virtual.prefix):
-            return self.virtual.answer(ino, name, caller)
-        return self.stored_xattr(ino, name, caller)
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
         return self.io.written_before(ino, fh, count)

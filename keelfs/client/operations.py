@@ -1,9 +1,9 @@
 """The interface between a FUSE driver and the file system, independent of any kernel's wire format.
 
 Drivers (fuseclient/kernel, the pyfuse3 adapter) translate kernel requests into these calls and results into replies.
-FileSystem (filesystem.py) implements them. A method returns its result directly if it can, because a task per request would
-cost more than the request; if it must wait, it returns an awaitable: Answer[T]. Errors are FsError, raised by the call or
-by the awaitable.
+FileSystem (filesystem.py) implements them, in five parts: a driver calls `operations.io.read`, for example. A method returns
+its result directly if it can, because a task per request would cost more than the request; if it must wait, it returns an
+awaitable: Answer[T]. Errors are FsError, raised by the call or by the awaitable.
 
 Inode numbers here are KeelFS's own. The driver maps the kernel's FUSE_ROOT_ID to `root`, keeps the kernel's reference
 counts, and calls `forget` when one drops to zero. All methods are called on the event loop.
@@ -11,7 +11,7 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
@@ -136,33 +136,10 @@ class KernelCache(Protocol):
         """Wait until the kernel has processed all invalidations so far. None: it already has."""
 
 
-class Operations(Protocol):
-    """See the module docstring. Every `-> A | Awaitable[A]` is an Answer."""
+class NameOperations(Protocol):
+    """Implemented in files/namespace.py. `lookup` returns None if the name does not exist and the kernel may cache that."""
 
-    root: int
-    entry_ttl_s: float
-    attr_ttl_s: float
-    negative_ttl_s: float
-
-    def attach_kernel(self, cache: KernelCache) -> None: ...
-    def check_lease(self) -> None:
-        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped."""
-
-    def is_cut_off(self) -> bool:
-        """Whether the metadata service is unreachable, so that requests wait."""
-
-    # names. lookup returns None if the name does not exist and the kernel may cache that.
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None: ...
-    def looks_again(self, pid: int) -> None:
-        """The kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
-
-    def forget(self, inodes: Sequence[int]) -> None: ...
-    def create(
-        self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller
-    ) -> Awaitable[tuple[Attr, Opened]]: ...
-    def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> Awaitable[tuple[Attr, Opened]]:
-        """O_TMPFILE: create and open a file without a name."""
-
     def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Awaitable[Attr]: ...
     def mknod(self, parent: int, name: bytes, mode: int, umask: int, rdev: int, caller: Caller) -> Awaitable[Attr]: ...
     def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Awaitable[Attr]: ...
@@ -172,7 +149,10 @@ class Operations(Protocol):
     def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> Awaitable[None]: ...
     def readlink(self, ino: int) -> bytes | Awaitable[bytes]: ...
 
-    # attributes. `fh` is the open file that the call was made on, or None.
+
+class AttributeOperations(Protocol):
+    """Implemented in files/attributes.py. `fh` is the open file that the call was made on, or None."""
+
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]: ...
     def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]: ...
     def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None: ...
@@ -190,40 +170,127 @@ class Operations(Protocol):
     def setflags(self, ino: int, flags: int, caller: Caller) -> Awaitable[int]: ...
     def statfs(self, ino: int) -> StatFs | Awaitable[StatFs]: ...
 
-    # files
+
+class IoOperations(Protocol):
+    """Implemented in files/file_io.py."""
+
+    def create(
+        self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller
+    ) -> Awaitable[tuple[Attr, Opened]]: ...
+    def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> Awaitable[tuple[Attr, Opened]]:
+        """O_TMPFILE: create and open a file without a name."""
+
     def open(self, ino: int, flags: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]: ...
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         """`data` is valid only until this call returns: copy it before awaiting anything."""
 
-    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        """Complete a write whose data an earlier worker has taken (docs/concepts/takeover.md)."""
-
-    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
-    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...
-    def release(self, ino: int, fh: int) -> None:
-        """Never fails and never waits: remaining work is done in the background."""
-
     def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
         """SEEK_DATA and SEEK_HOLE only."""
 
-    def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None] | None: ...
+    def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]: ...
     def copy_range(
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
     ) -> Awaitable[int]:
         """Copy from `ino` to `ino2` within one mount; return the number of bytes. EOPNOTSUPP: the kernel copies them itself."""
 
-    # locks. Errors: EAGAIN (without `wait`), EDEADLK, ENOLCK. A cancelled wait ends with EINTR, or with the lock.
+
+class LockOperations(Protocol):
+    """Implemented in files/locks.py. Closing a file is here because it releases locks.
+
+    Errors: EAGAIN (without `wait`), EDEADLK, ENOLCK. A cancelled wait ends with EINTR, or with the lock."""
+
+    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
+    def release(self, ino: int, fh: int) -> None:
+        """Never fails and never waits: remaining work is done in the background."""
+
     def getlk(self, ino: int, fh: int, lock: LockRange) -> Awaitable[LockRange]:
         """Return the conflicting lock, or the given one with F_UNLCK if there is no conflict."""
 
     def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None: ...
 
-    # directories. A listing starts after `cookie`; "." and ".." are entries with the cookies 1 and 2.
+
+class ListingOperations(Protocol):
+    """Implemented in files/listings.py. A listing starts after `cookie`; "." and ".." are entries with the cookies 1 and 2."""
+
     def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
         """Return some entries after `cookie`, at least one unless at the end. The driver uses as many as fit."""
 
     def releasedir(self, ino: int, fh: int) -> None: ...
+
+
+class Operations(Protocol):
+    """See the module docstring. Every `-> A | Awaitable[A]` is an Answer."""
+
+    root: int
+    acl: bool  # the driver must make the kernel enforce POSIX ACLs
+    entry_ttl_s: float
+    attr_ttl_s: float
+    negative_ttl_s: float
+
+    @property
+    def names(self) -> NameOperations: ...
+    @property
+    def attributes(self) -> AttributeOperations: ...
+    @property
+    def io(self) -> IoOperations: ...
+    @property
+    def locks(self) -> LockOperations: ...
+    @property
+    def listings(self) -> ListingOperations: ...
+
+    def attach_kernel(self, cache: KernelCache) -> None: ...
+    def check_lease(self) -> None:
+        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped."""
+
+    def is_cut_off(self) -> bool:
+        """Whether the metadata service is unreachable, so that requests wait."""
+
+    def looks_again(self, pid: int) -> None:
+        """The kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
+
+    def forget(self, inodes: Sequence[int]) -> None: ...
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        """Complete a write whose data an earlier worker has taken (docs/concepts/takeover.md)."""
+
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None: ...
     def syncfs(self) -> Awaitable[None] | None: ...
+
+
+_PARTS: Final = {
+    "names": NameOperations,
+    "attributes": AttributeOperations,
+    "io": IoOperations,
+    "locks": LockOperations,
+    "listings": ListingOperations,
+}
+_PART_OF: Final = {name: part for part, protocol in _PARTS.items() for name in vars(protocol) if not name.startswith("_")}
+
+
+def member(operations: Operations, name: str) -> Any:
+    """The operation or attribute with this name, from the part that has it."""
+    part = _PART_OF.get(name)
+    return getattr(operations if part is None else getattr(operations, part), name)
+
+
+class OperationsWrapper:
+    """The base of Operations that replace some calls of others. A subclass defines those, whichever part they belong to: it
+    stands for all five parts. The other calls go straight to `inner`, at no extra cost."""
+
+    names: Self
+    attributes: Self
+    io: Self
+    locks: Self
+    listings: Self
+
+    def __init__(self: Self, inner: Operations) -> None:
+        self._inner = inner
+        self.names = self.attributes = self.io = self.locks = self.listings = self
+        self.root, self.acl = inner.root, inner.acl
+        self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s = inner.entry_ttl_s, inner.attr_ttl_s, inner.negative_ttl_s
+
+    def __getattr__(self, name: str) -> Any:
+        found = self.__dict__[name] = member(self._inner, name)
+        return found

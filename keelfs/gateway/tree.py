@@ -106,7 +106,7 @@ class File(FileHandle):
     async def lock(self) -> None:
         """EAGAIN if it is locked. The lock is on the last possible byte, where it hinders few programs."""
         wanted = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
-        await result_of(self.files.setlk(self.ino, self.fh, wanted, wait=False))
+        await result_of(self.files.locks.setlk(self.ino, self.fh, wanted, wait=False))
 
 
 class Tree:
@@ -136,7 +136,7 @@ class Tree:
         self._files.check_lease()
         if self._terms != self._meta.terms:  # the grant may name another user now
             self._terms, self._paths = self._meta.terms, Paths(self._client)
-        found: Attr | None = await result_of(self._files.getattr(self._meta.root, None))
+        found: Attr | None = await result_of(self._files.attributes.getattr(self._meta.root, None))
         for name in names:
             if found is None or not is_directory(found):
                 return None
@@ -149,7 +149,7 @@ class Tree:
 
     async def _look_up(self, parent: Attr, name: bytes) -> Attr | None:
         await self._paths.require(parent, os.X_OK)
-        return await result_of(self._files.lookup(parent.ino, name, self._caller))
+        return await result_of(self._files.names.lookup(parent.ino, name, self._caller))
 
     async def names(self, directory: Attr, most: int) -> list[bytes]:
         """In no order; those of directories end with a slash. Stops soon after `most`."""
@@ -167,15 +167,15 @@ class Tree:
         with contextlib.suppress(FsError):
             found = await self._look_up(directory, name)
             if found is not None and self._meta.time.now_ns() / 1e9 - found.fields.ctime_s > STAGED_S:
-                await self._files.unlink(directory.ino, name, self._caller)
+                await self._files.names.unlink(directory.ino, name, self._caller)
 
     async def open(self, attr: Attr) -> File:
         await self._paths.require(attr, os.R_OK)
-        fh = (await self._files.open(attr.ino, os.O_RDONLY, self._caller)).fh
+        fh = (await self._files.io.open(attr.ino, os.O_RDONLY, self._caller)).fh
         try:
-            return File(self._files, self._caller, await result_of(self._files.getattr(attr.ino, fh)), fh)
+            return File(self._files, self._caller, await result_of(self._files.attributes.getattr(attr.ino, fh)), fh)
         except BaseException:
-            self._files.release(attr.ino, fh)
+            self._files.locks.release(attr.ino, fh)
             raise
 
     async def open_path(self, names: Names) -> File | None:
@@ -191,30 +191,30 @@ class Tree:
         """Empty if it is missing or may not be read."""
         if not lacks_xattrs(attr):
             with ignoring(errno.ENODATA, errno.EACCES, *GONE):
-                return await result_of(self._files.getxattr(attr.ino, name, self._caller))
+                return await result_of(self._files.attributes.getxattr(attr.ino, name, self._caller))
         return b""
 
     # changing
 
     async def set_attribute(self, attr: Attr, name: bytes, value: bytes) -> None:
-        await self._files.setxattr(attr.ino, name, value, 0, self._caller)
+        await self._files.attributes.setxattr(attr.ino, name, value, 0, self._caller)
 
     async def make_directory(self, parent: Attr, name: bytes) -> Attr:
-        return await self._files.mkdir(parent.ino, _valid(name), 0o777, _UMASK, self._caller)
+        return await self._files.names.mkdir(parent.ino, _valid(name), 0o777, _UMASK, self._caller)
 
     async def remove_directory(self, parent: Attr, name: bytes) -> None:
-        await self._files.rmdir(parent.ino, _valid(name), self._caller)
+        await self._files.names.rmdir(parent.ino, _valid(name), self._caller)
 
     async def move(self, parent: Attr, name: bytes, parent2: Attr, name2: bytes, *, replace: bool) -> None:
         old = await self._look_up(parent2, _valid(name2))
         if old is not None and mode_of(old) >> 12 not in _SHOWN:
             raise FsError(errno.EISDIR, "a special file has this name")
         flags = 0 if replace else RENAME_NOREPLACE
-        await self._files.rename(parent.ino, _valid(name), parent2.ino, name2, flags, self._caller)
+        await self._files.names.rename(parent.ino, _valid(name), parent2.ino, name2, flags, self._caller)
 
     async def unnamed(self, directory: Attr) -> File:
         """A new file, with the group and the ACL that this directory gives it."""
-        attr, opened = await self._files.tmpfile(directory.ino, stat.S_IFREG | 0o666, _UMASK, os.O_RDWR, self._caller)
+        attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, _UMASK, os.O_RDWR, self._caller)
         return File(self._files, self._caller, attr, opened.fh)
 
     async def publish(self, file: File, parent: Attr, name: bytes, condition: Condition) -> None:
@@ -229,9 +229,9 @@ class Tree:
                     if not self.may_change or inode_flags_of(parent) & FIXED_FL:  # the hidden name would have to stay
                         raise FsError(errno.EPERM, "files may only be added here")
                     self._require_session(session)
-                    return await self._files.link_over(file.attr.ino, parent.ino, name, self._caller)
+                    return await self._files.names.link_over(file.attr.ino, parent.ino, name, self._caller)
                 with ignoring(errno.EEXIST):
-                    await self._files.link(file.attr.ino, parent.ino, name, self._caller)
+                    await self._files.names.link(file.attr.ino, parent.ino, name, self._caller)
                     return None
 
     async def remove(self, parent: Attr, name: bytes, condition: Condition) -> None:
@@ -242,7 +242,7 @@ class Tree:
             if old is not None:
                 self._require_session(session)
                 with ignoring(errno.ENOENT):
-                    await self._files.unlink(parent.ino, name, self._caller)
+                    await self._files.names.unlink(parent.ino, name, self._caller)
 
     def _require_session(self, session: int) -> None:
         if self._meta.session_id != session:

@@ -61,14 +61,14 @@ class Tree:
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
         self._files.check_lease()
-        return await result_of(self._files.lookup(parent, name, self._caller))
+        return await result_of(self._files.names.lookup(parent, name, self._caller))
 
     async def directory(self, parent: int, name: bytes, *, make: bool) -> int:
         """The directory with this name, or 0 if it is missing and not to be made. A `parent` 0 is missing, too."""
         found = await self.find(parent, name) if parent else None
         if found is None and make:
             try:
-                found = await completed(self._files.mkdir(parent, name, 0o777, self._umask, self._caller))
+                found = await completed(self._files.names.mkdir(parent, name, 0o777, self._umask, self._caller))
             except FsError as error:
                 if error.errno != errno.EEXIST or (found := await self.find(parent, name)) is None:
                     raise
@@ -93,11 +93,11 @@ class Tree:
 
     async def open(self, ino: int) -> FileHandle:
         """For reading."""
-        return FileHandle(self._files, ino, (await self._files.open(ino, os.O_RDONLY, self._caller)).fh)
+        return FileHandle(self._files, ino, (await self._files.io.open(ino, os.O_RDONLY, self._caller)).fh)
 
     async def unnamed(self, parent: int, mode: int) -> FileHandle:
         """A new file. Unless it is published, the server removes it, also after a crash."""
-        attr, opened = await completed(self._files.tmpfile(parent, mode, self._umask, os.O_RDWR, self._caller))
+        attr, opened = await completed(self._files.io.tmpfile(parent, mode, self._umask, os.O_RDWR, self._caller))
         return FileHandle(self._files, attr.ino, opened.fh)
 
     async def share(self, source: FileHandle, offset: int, length: int, file: FileHandle) -> None:
@@ -109,4 +109,4 @@ class Tree:
         """Store an unnamed file, and give it its time and then its name."""
         await file.fsync()
         await file.setattr(NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), self._caller)
-        await (self._files.link_over if replace else self._files.link)(file.ino, parent, name, self._caller)
+        await (self._files.names.link_over if replace else self._files.names.link)(file.ino, parent, name, self._caller)

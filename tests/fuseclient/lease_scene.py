@@ -60,7 +60,7 @@ class Mount:
         self.shelter = open_shelter(meta, data, self.fs, "/mnt")
 
     async def find(self, path: str) -> Attr | None:
-        return await answer(self.fs.lookup(*await self.place(path), USER))
+        return await answer(self.fs.names.lookup(*await self.place(path), USER))
 
     async def ino(self, path: str) -> int:
         return (await self.find(path)).ino if path else self.fs.root
@@ -73,10 +73,10 @@ class Mount:
         return await self.ino(path) in self.meta.router.state.inodes
 
     async def mkdir(self, path: str) -> None:
-        await answer(self.fs.mkdir(*await self.place(path), 0o755, 0, USER))
+        await answer(self.fs.names.mkdir(*await self.place(path), 0o755, 0, USER))
 
     async def write(self, path: str, data: bytes = b"", flags: int = os.O_TRUNC) -> None:
-        attr, opened = await answer(self.fs.create(*await self.place(path), 0o644, 0, os.O_WRONLY | flags, USER))
+        attr, opened = await answer(self.fs.io.create(*await self.place(path), 0o644, 0, os.O_WRONLY | flags, USER))
         await write(self.fs, attr.ino, opened.fh, 0, data)
         await close(self.fs, attr.ino, opened.fh)
 
@@ -84,19 +84,19 @@ class Mount:
         attr = await self.find(path)
         if attr is None:
             return None
-        opened = await answer(self.fs.open(attr.ino, os.O_RDONLY, USER))
+        opened = await answer(self.fs.io.open(attr.ino, os.O_RDONLY, USER))
         data = await read(self.fs, attr.ino, opened.fh, 0, 1 << 24)
         await close(self.fs, attr.ino, opened.fh)
         return data
 
     async def rename(self, path: str, target: str, flags: int = 0) -> None:
-        await answer(self.fs.rename(*await self.place(path), *await self.place(target), flags, USER))
+        await answer(self.fs.names.rename(*await self.place(path), *await self.place(target), flags, USER))
 
     async def link(self, path: str, target: str) -> None:
-        await answer(self.fs.link(await self.ino(path), *await self.place(target), USER))
+        await answer(self.fs.names.link(await self.ino(path), *await self.place(target), USER))
 
     async def unlink(self, path: str) -> None:
-        await answer(self.fs.unlink(*await self.place(path), USER))
+        await answer(self.fs.names.unlink(*await self.place(path), USER))
 
     async def sync(self) -> None:
         await answer(self.meta.settled())

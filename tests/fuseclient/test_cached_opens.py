@@ -43,7 +43,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 async def cached_open(both: Scene) -> tuple[int, int]:
     ino = await both.one.ino("f")
-    opened = await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
+    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
     assert not both.harness.server.leader_state.tables.open_files.held(ino)
     return ino, opened.fh
 
@@ -138,7 +138,7 @@ async def test_an_open_asks_while_the_mount_itself_removes_a_name(both: Scene, h
         await applied.wait()
     try:
         with pytest.raises(FsError) as refused:
-            await answer(fs.open(ino, os.O_RDONLY, USER))
+            await answer(fs.io.open(ino, os.O_RDONLY, USER))
     finally:
         may_answer.set()
         await removing
@@ -188,4 +188,4 @@ async def test_a_replaced_file_is_not_opened_from_the_cache_after_an_overtaken_r
     with mock.patch.object(Namespace, "_change", overtaken):
         await both.one.rename("g", "f")
     with pytest.raises(FsError):
-        await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
+        await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))

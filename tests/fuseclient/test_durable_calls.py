@@ -61,15 +61,15 @@ def size_at_server(state: ReadTxn, directory: int) -> int | None:
 
 async def make(fs: FileSystem, flags: int = 0) -> tuple[int, int, int]:
     """A new directory and a file in it: their inodes, and the file's handle."""
-    directory = (await fs.mkdir(fs.root, b"d", 0o755, 0, USER)).ino
-    attr, opened = await fs.create(directory, b"f", 0o644, 0, os.O_RDWR | os.O_CREAT | flags, USER)
+    directory = (await fs.names.mkdir(fs.root, b"d", 0o755, 0, USER)).ino
+    attr, opened = await fs.io.create(directory, b"f", 0o644, 0, os.O_RDWR | os.O_CREAT | flags, USER)
     return directory, attr.ino, opened.fh
 
 
 async def release_lock(fs: FileSystem, directory: int, ino: int, fh: int) -> None:
-    await answer(fs.setlk(ino, fh, LOCK, wait=False))
+    await answer(fs.locks.setlk(ino, fh, LOCK, wait=False))
     await write(fs, ino, fh, 0, b"hello")
-    await answer(fs.setlk(ino, fh, LOCK._replace(type=2), wait=False))
+    await answer(fs.locks.setlk(ino, fh, LOCK._replace(type=2), wait=False))
 
 
 async def write_and_fsync(fs: FileSystem, directory: int, ino: int, fh: int) -> None:
@@ -84,8 +84,8 @@ async def write_and_syncfs(fs: FileSystem, directory: int, ino: int, fh: int) ->
 
 async def close_and_fsync_root(fs: FileSystem, directory: int, ino: int, fh: int) -> None:
     await write(fs, ino, fh, 0, bytes(100_000))
-    await answer(fs.flush(ino, fh, 0))
-    await answer(fs.release(ino, fh))
+    await answer(fs.locks.flush(ino, fh, 0))
+    await answer(fs.locks.release(ino, fh))
     await answer(fs.fsyncdir(fs.root, 0))
 
 
@@ -94,7 +94,7 @@ CALLS: Final[dict[str, tuple[Call, int]]] = {
     "fsync of the directory": (lambda fs, directory, ino, fh: answer(fs.fsyncdir(directory, 0)), 0),
     "close, and fsync of another directory": (close_and_fsync_root, 100_000),
     "syncfs": (write_and_syncfs, 100_000),
-    "taking a lock": (lambda fs, directory, ino, fh: answer(fs.setlk(ino, fh, LOCK, wait=False)), 0),
+    "taking a lock": (lambda fs, directory, ino, fh: answer(fs.locks.setlk(ino, fh, LOCK, wait=False)), 0),
     "releasing a lock": (release_lock, 5),
 }
 
@@ -125,7 +125,7 @@ async def test_without_leases_each_change_is_there(home: Path, sync: bool) -> No
         assert size_at_server(state, directory) == 0
         await write(fs, ino, fh, 0, b"hello")
         assert size_at_server(state, directory) == (5 if sync else 0)
-        await answer(fs.flush(ino, fh, 0))
+        await answer(fs.locks.flush(ino, fh, 0))
         assert size_at_server(state, directory) == 5
 
 

@@ -28,9 +28,9 @@ def meta(meta: LocalMeta) -> LocalMeta:
 
 
 async def read_once(fs: FileSystem, ino: int, flags: int = os.O_RDONLY) -> None:
-    opened = await answer(fs.open(ino, flags, USER))
-    await answer(fs.read(ino, opened.fh, 0, 100))
-    fs.release(ino, opened.fh)
+    opened = await answer(fs.io.open(ino, flags, USER))
+    await answer(fs.io.read(ino, opened.fh, 0, 100))
+    fs.locks.release(ino, opened.fh)
 
 
 async def reads(fs: FileSystem, meta: LocalMeta) -> int:
@@ -77,7 +77,7 @@ async def test_a_read_costs_no_request_of_its_own_and_shows_at_once(fs: FileSyst
     ino = set_times(meta, 5 * NS, 5 * NS, 5 * NS)
     await read_once(fs, ino)
     assert meta.changes == 0
-    seen = (await answer(fs.getattr(ino, None))).fields
+    seen = (await answer(fs.attributes.getattr(ino, None))).fields
     assert seen.atime_s > 5
     assert seen.mtime_s == 5
     await read_once(fs, ino)  # the answer to the open knows the old time still
@@ -89,27 +89,27 @@ async def test_a_read_costs_no_request_of_its_own_and_shows_at_once(fs: FileSyst
 async def test_what_is_no_read(fs: FileSystem, meta: LocalMeta) -> None:
     ino = set_times(meta, 5, 5, 5)
     await read_once(fs, ino, os.O_RDONLY | os.O_NOATIME)
-    opened = await answer(fs.open(ino, os.O_WRONLY, USER))
-    fs.release(ino, opened.fh)
+    opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+    fs.locks.release(ino, opened.fh)
     assert await reads(fs, meta) == 0
 
 
 async def test_an_open_of_kept_pages_counts_since_the_kernel_says_no_more(meta: LocalMeta) -> None:
     fs = mount(meta, atime=STRICTATIME)
     ino = set_times(meta, 5, 5, 5)
-    first = await answer(fs.open(ino, os.O_RDONLY, USER))
-    fs.release(ino, first.fh)
+    first = await answer(fs.io.open(ino, os.O_RDONLY, USER))
+    fs.locks.release(ino, first.fh)
     assert not fs._times._read
-    second = await answer(fs.open(ino, os.O_RDONLY, USER))
+    second = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     assert second.keep_cache
     assert list(fs._times._read) == [ino]
     await fs.close()
 
 
 async def test_a_listing_counts(fs: FileSystem, meta: LocalMeta) -> None:
-    await answer(fs.getattr(ROOT, None))
-    opened = await answer(fs.opendir(ROOT, USER))
-    await answer(fs.readdir(ROOT, opened.fh, 0, plus=False))
+    await answer(fs.attributes.getattr(ROOT, None))
+    opened = await answer(fs.listings.opendir(ROOT, USER))
+    await answer(fs.listings.readdir(ROOT, opened.fh, 0, plus=False))
     assert await reads(fs, meta) == 1
 
 
@@ -132,7 +132,7 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
     async def asked(flags: int = os.O_RDONLY) -> bool:
         """Whether the open waited for the service; what is held behind is let go first."""
         meta.holding = True
-        opening = fs.open(ino, flags, USER)
+        opening = fs.io.open(ino, flags, USER)
         task = asyncio.ensure_future(opening)
         await asyncio.sleep(0)
         waited = not task.done()
@@ -141,7 +141,7 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
         opened = await task
         await fs.known.settled()
         assert meta.holds[ino] == 1
-        fs.release(ino, opened.fh)
+        fs.locks.release(ino, opened.fh)
         await fs.known.settled()
         assert not meta.holds
         return waited
@@ -161,12 +161,12 @@ async def test_only_opens_on_trust_that_last_are_held(meta: LocalMeta, monkeypat
     await read_once(fs, ino)
     asked, read = [], meta.read
     monkeypatch.setattr(meta, "read", lambda request: asked.append(request) or read(request))
-    fs.release(ino, (await fs.open(ino, os.O_RDONLY, USER)).fh)
-    opened = await fs.open(ino, os.O_RDONLY, USER)
+    fs.locks.release(ino, (await fs.io.open(ino, os.O_RDONLY, USER)).fh)
+    opened = await fs.io.open(ino, os.O_RDONLY, USER)
     await until(lambda: asked)
     await fs.known.settled()
     assert (len(asked), meta.holds[ino]) == (1, 1)
-    fs.release(ino, opened.fh)
+    fs.locks.release(ino, opened.fh)
     assert not meta.holds
 
 
@@ -185,12 +185,12 @@ async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
     fs = mount(meta, hold_after_s=0, atime=NOATIME)
     ino = meta.path(b"f").ino
     await read_once(fs, ino)
-    await answer(fs.getattr(ROOT, None))  # takes the release along
+    await answer(fs.attributes.getattr(ROOT, None))  # takes the release along
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"f"), told=False)
-    opened = await answer(fs.open(ino, os.O_RDONLY, USER))
+    opened = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     await fs.known.settled()
     assert fs.known.files[ino].stale
-    fs.release(ino, opened.fh)
+    fs.locks.release(ino, opened.fh)
     assert not meta.holds
 
 

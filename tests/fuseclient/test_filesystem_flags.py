@@ -23,57 +23,57 @@ OWNER = Caller(1000, 1000, 0)  # a process that cannot be seen: it has no capabi
 
 
 async def opened(fs: FileSystem, flags: int = os.O_RDWR) -> tuple[int, int]:
-    attr, file = await fs.create(ROOT, b"f", 0o644, 0o022, flags | os.O_CREAT, USER)
+    attr, file = await fs.io.create(ROOT, b"f", 0o644, 0o022, flags | os.O_CREAT, USER)
     return attr.ino, file.fh
 
 
 async def test_flags_are_set_and_known_without_asking(fs: FileSystem, meta: LocalMeta) -> None:
     ino, _ = await opened(fs)
-    assert at_once(fs.getflags(ino)) == 0
-    assert await fs.setflags(ino, IMMUTABLE_FL | NODUMP_FL, SUPERUSER) == IMMUTABLE_FL | NODUMP_FL
+    assert at_once(fs.attributes.getflags(ino)) == 0
+    assert await fs.attributes.setflags(ino, IMMUTABLE_FL | NODUMP_FL, SUPERUSER) == IMMUTABLE_FL | NODUMP_FL
     before = len(meta.sent)
-    assert at_once(fs.getflags(ino)) == IMMUTABLE_FL | NODUMP_FL
+    assert at_once(fs.attributes.getflags(ino)) == IMMUTABLE_FL | NODUMP_FL
     assert len(meta.sent) == before
     meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=0))
-    assert await answer(fs.getflags(ino)) == 0
+    assert await answer(fs.attributes.getflags(ino)) == 0
 
 
 async def test_who_may_change_which(fs: FileSystem) -> None:
     ino, _ = await opened(fs)
-    assert await refusal(fs.setflags(ino, IMMUTABLE_FL, OWNER)) == errno.EPERM
-    assert await refusal(fs.setflags(ino, 0x04, SUPERUSER)) == errno.EOPNOTSUPP
-    await fs.setflags(ino, APPEND_FL, SUPERUSER)
-    assert await refusal(fs.setflags(ino, 0, OWNER)) == errno.EPERM
-    assert await fs.setflags(ino, APPEND_FL | NODUMP_FL, OWNER) == APPEND_FL | NODUMP_FL
+    assert await refusal(fs.attributes.setflags(ino, IMMUTABLE_FL, OWNER)) == errno.EPERM
+    assert await refusal(fs.attributes.setflags(ino, 0x04, SUPERUSER)) == errno.EOPNOTSUPP
+    await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
+    assert await refusal(fs.attributes.setflags(ino, 0, OWNER)) == errno.EPERM
+    assert await fs.attributes.setflags(ino, APPEND_FL | NODUMP_FL, OWNER) == APPEND_FL | NODUMP_FL
 
 
 async def test_what_was_written_before_is_stored_before(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await opened(fs)
-    fs.write(ino, fh, 0, memoryview(b"before"), False)
-    await fs.setflags(ino, IMMUTABLE_FL, SUPERUSER)
+    fs.io.write(ino, fh, 0, memoryview(b"before"), False)
+    await fs.attributes.setflags(ino, IMMUTABLE_FL, SUPERUSER)
     assert meta.content(ino) == b"before"
-    assert await refusal(fs.write(ino, fh, 0, memoryview(b"after"), False)) == errno.EPERM
-    assert await answer(fs.read(ino, fh, 0, 100)) == [b"before"]
+    assert await refusal(fs.io.write(ino, fh, 0, memoryview(b"after"), False)) == errno.EPERM
+    assert await answer(fs.io.read(ino, fh, 0, 100)) == [b"before"]
 
 
 async def test_a_flag_set_elsewhere_stops_the_next_write(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await opened(fs)
-    fs.write(ino, fh, 0, memoryview(b"x"), False)
-    await answer(fs.flush(ino, fh, 0))
+    fs.io.write(ino, fh, 0, memoryview(b"x"), False)
+    await answer(fs.locks.flush(ino, fh, 0))
     meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=IMMUTABLE_FL))
-    assert await refusal(fs.write(ino, fh, 0, memoryview(b"y"), False)) == errno.EPERM
+    assert await refusal(fs.io.write(ino, fh, 0, memoryview(b"y"), False)) == errno.EPERM
     meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=0))
-    assert await answer(fs.write(ino, fh, 0, memoryview(b"y"), False)) == 1
+    assert await answer(fs.io.write(ino, fh, 0, memoryview(b"y"), False)) == 1
 
 
 async def test_a_truncation_that_is_refused_forgets_nothing(fs: FileSystem, meta: LocalMeta) -> None:
     """The client drops what lies beyond the new end before it asks, because the server refuses no truncation but this."""
     ino, fh = await opened(fs, os.O_WRONLY | os.O_APPEND)
-    await fs.setflags(ino, APPEND_FL, SUPERUSER)
-    assert await answer(fs.write(ino, fh, 0, memoryview(b"a line"), False)) == 6
+    await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
+    assert await answer(fs.io.write(ino, fh, 0, memoryview(b"a line"), False)) == 6
     cut = Changes(8, 0, 0, 0, 1, 0, 0, 0)
-    assert await refusal(fs.setattr(ino, cut, fh, USER)) == errno.EPERM
-    await answer(fs.flush(ino, fh, 0))
+    assert await refusal(fs.attributes.setattr(ino, cut, fh, USER)) == errno.EPERM
+    await answer(fs.locks.flush(ino, fh, 0))
     assert meta.content(ino) == b"a line"
 
 
@@ -93,7 +93,7 @@ async def test_a_create_that_finds_the_file_there(fs: FileSystem, meta: LocalMet
     """The kernel believed the name to be free and sends no open."""
     meta.populate(ROOT, [b"f"])
     meta.foreign(set_flags=pb.SetFlags(ino=meta.path(b"f").ino, flags=flags))
-    made = fs.create(ROOT, b"f", 0o644, 0, how | os.O_CREAT, SUPERUSER)
+    made = fs.io.create(ROOT, b"f", 0o644, 0, how | os.O_CREAT, SUPERUSER)
     if code:
         assert await refusal(made) == code
         assert not meta.holds
@@ -105,7 +105,7 @@ async def test_the_server_hears_how_a_file_is_opened(fs: FileSystem, meta: Local
     meta.populate(ROOT, [b"f"])
     ino = meta.path(b"f").ino
     for flags in (os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR | os.O_SYNC | os.O_NONBLOCK):
-        await answer(fs.open(ino, flags, USER))
+        await answer(fs.io.open(ino, flags, USER))
     assert [request.flags for request in meta.asked("open")] == [os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR]
 
 

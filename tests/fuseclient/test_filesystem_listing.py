@@ -16,18 +16,18 @@ from keelfs.protos import meta_pb2 as pb
 
 async def walk(fs: FileSystem, ino: int, *, take: int = 25, plus: bool = True, between=None) -> list:
     """Read a directory as the kernel does: the driver takes `take` entries of each answer."""
-    fh = fs.opendir(ino, USER).fh
+    fh = fs.listings.opendir(ino, USER).fh
     found: list = []
     cookie = 0
     while True:
-        items = list(await answer(fs.readdir(ino, fh, cookie, plus=plus)))[:take]
+        items = list(await answer(fs.listings.readdir(ino, fh, cookie, plus=plus)))[:take]
         if not items:
             break
         found += items
         cookie = items[-1].cookie
         if between is not None:
             await between(items)
-    fs.releasedir(ino, fh)
+    fs.listings.releasedir(ino, fh)
     return found
 
 
@@ -47,15 +47,15 @@ async def test_every_entry_once_in_order_with_attributes(fs: FileSystem, meta: L
     assert names(await walk(fs, ROOT, take=1000)) == names(found)  # now from the cache
     assert len(meta.sent) == max(1, -(-entries // 1000))
     if entries:
-        assert at_once(fs.lookup(ROOT, b"n0", USER)).ino == found[2].ino
+        assert at_once(fs.names.lookup(ROOT, b"n0", USER)).ino == found[2].ino
 
 
 async def test_a_directory_we_filled_is_listed_without_asking(fs: FileSystem, meta: LocalMeta) -> None:
-    top = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     for n in range(100):
         await make(fs, top, b"f%d" % n)
-    await fs.unlink(top, b"f50", USER)
-    await fs.rename(top, b"f10", top, b"g", 0, USER)
+    await fs.names.unlink(top, b"f50", USER)
+    await fs.names.rename(top, b"f10", top, b"g", 0, USER)
     found = await walk(fs, top)
     assert sorted(names(found)[2:]) == sorted(meta.entries(top))
     assert meta.counts["readdir"] == 0
@@ -64,10 +64,10 @@ async def test_a_directory_we_filled_is_listed_without_asking(fs: FileSystem, me
 
 async def test_a_name_whose_place_is_not_known_is_asked_for(fs: FileSystem, meta: LocalMeta) -> None:
     """A rename within a directory keeps the cookie, and the answer does not repeat it."""
-    top = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     meta.foreign(create=pb.Create(parent=top, name=b"theirs", mode=0o600))
     await make(fs, top, b"a")
-    await fs.rename(top, b"theirs", top, b"ours", 0, USER)
+    await fs.names.rename(top, b"theirs", top, b"ours", 0, USER)
     assert names(await walk(fs, top)) == [b".", b"..", b"ours", b"a"]
     assert meta.counts["readdir"] == 1
 
@@ -82,7 +82,7 @@ async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bo
     async def remove(items: list) -> None:
         for item in items:
             if item.cookie > 2:
-                await fs.unlink(ROOT, item.name, USER)
+                await fs.names.unlink(ROOT, item.name, USER)
 
     found = await walk(fs, ROOT, between=remove)
     assert names(found)[2:] == expected
@@ -104,7 +104,7 @@ async def test_entries_that_stay_are_seen_once_while_others_come_and_go(meta: Lo
     async def churn(items: list) -> None:
         if next(made) > 100:
             return  # a listing that grows as fast as it is read has no end
-        await fs.unlink(ROOT, next(ours), USER)
+        await fs.names.unlink(ROOT, next(ours), USER)
         meta.foreign(unlink=pb.Unlink(parent=ROOT, name=next(theirs)))
         await make(fs, ROOT, b"ours%d" % next(made))
         meta.foreign(create=pb.Create(parent=ROOT, name=b"theirs%d" % next(made), mode=0o600))
@@ -138,7 +138,7 @@ async def test_a_listing_goes_on_after_everything_was_forgotten(meta: LocalMeta)
 
 async def test_a_cookie_from_long_ago_is_understood(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(100)])
-    items = await answer(fs.readdir(ROOT, 77 << 8, 50, plus=False))  # a handle that another process has made
+    items = await answer(fs.listings.readdir(ROOT, 77 << 8, 50, plus=False))  # a handle that another process has made
     assert names(list(items))[0] == b"n48"
 
 
@@ -149,7 +149,7 @@ async def test_listed_attributes_are_those_of_now(fs: FileSystem, meta: LocalMet
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
     (item,) = (item for item in await walk(fs, ROOT) if item.name == b"n7")
     assert item.attr is None  # not known: the kernel will ask
-    await answer(fs.getattr(ino, None))
+    await answer(fs.attributes.getattr(ino, None))
     (item,) = (item for item in await walk(fs, ROOT) if item.name == b"n7")
     assert item.attr.fields.mode & 0o777 == 0o600
 
@@ -166,15 +166,15 @@ async def test_attributes_that_are_missing_are_asked_for_together(fs: FileSystem
 
 
 async def test_parents_and_dots(fs: FileSystem, meta: LocalMeta) -> None:
-    top = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
-    sub = (await fs.mkdir(top, b"e", 0o755, 0, USER)).ino
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    sub = (await fs.names.mkdir(top, b"e", 0o755, 0, USER)).ino
     assert [(item.name, item.ino) for item in await walk(fs, sub)] == [(b".", sub), (b"..", top)]
     assert [(item.name, item.ino) for item in await walk(fs, ROOT)][:2] == [(b".", ROOT), (b"..", ROOT)]
 
 
 async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(meta: LocalMeta) -> None:
     fs = mount(meta, page_entries=4096)
-    top = (await fs.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     directory = fs.known.dirs.at(top)
     from keelfs.client.operations import DirItem
 
@@ -183,7 +183,7 @@ async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(
     started = time.perf_counter()
     seen = 0
     cookie = 2
-    while items := at_once(fs.readdir(top, 1 << 8, cookie, plus=False)):
+    while items := at_once(fs.listings.readdir(top, 1 << 8, cookie, plus=False)):
         for item in items[:32]:
             directory.remove(item.name)
             seen += 1

@@ -34,15 +34,15 @@ class Mount:
         self.ino = self.meta.path(b"f").ino
 
     async def open(self, flags: int = os.O_RDWR) -> int:
-        return (await self.fs.open(self.ino, flags, USER)).fh
+        return (await self.fs.io.open(self.ino, flags, USER)).fh
 
     async def set(self, fh: int, lock: LockRange, *, wait: bool = False) -> None:
-        waiting = self.fs.setlk(self.ino, fh, lock, wait=wait)
+        waiting = self.fs.locks.setlk(self.ino, fh, lock, wait=wait)
         if waiting is not None:
             await waiting
 
     async def flush(self, fh: int, owner: int = 7) -> None:
-        waiting = self.fs.flush(self.ino, fh, owner)
+        waiting = self.fs.locks.flush(self.ino, fh, owner)
         if waiting is not None:
             await waiting
 
@@ -74,15 +74,15 @@ async def test_closing_a_file_that_is_not_locked_asks_nobody(mount: Mount) -> No
     fh, other = await mount.open(), await mount.open()
     await mount.set(other, WRITE._replace(owner=8))
     before = len(mount.meta.sent)
-    assert mount.fs.flush(mount.ino, fh, 7) is None
-    mount.fs.release(mount.ino, fh)
+    assert mount.fs.locks.flush(mount.ino, fh, 7) is None
+    mount.fs.locks.release(mount.ino, fh)
     assert len(mount.meta.sent) == before
 
 
 async def test_giving_up_what_is_not_held_asks_nobody(mount: Mount) -> None:
     fh = await mount.open()
     before = len(mount.meta.sent)
-    assert mount.fs.setlk(mount.ino, fh, UNLOCK, wait=False) is None
+    assert mount.fs.locks.setlk(mount.ino, fh, UNLOCK, wait=False) is None
     assert len(mount.meta.sent) == before
 
 
@@ -101,11 +101,11 @@ async def test_the_last_close_gives_up_what_was_locked_through_the_handle(mount:
     await mount.set(fh, FLOCK._replace(type=0))
     await mount.set(fh, WRITE._replace(owner=8))
     await mount.set(other, FLOCK._replace(type=0, owner=9))
-    mount.fs.release(mount.ino, fh)
+    mount.fs.locks.release(mount.ino, fh)
     await mount.fs.known.settled()
     assert sorted(mount.unlocked()) == [(7, 1, 0, LAST), (8, 0, 0, LAST)]
     assert mount.meta.holds[mount.ino] == 2, "the other handle keeps the file"
-    mount.fs.release(mount.ino, other)
+    mount.fs.locks.release(mount.ino, other)
     await mount.fs.known.settled()
     assert len(mount.unlocked()) == 3
     assert mount.meta.holds[mount.ino] == 0
@@ -115,7 +115,7 @@ async def test_the_last_close_gives_up_what_was_locked_through_the_handle(mount:
 async def test_what_was_written_is_stored_before_a_lock_is_given_up(mount: Mount, how: str) -> None:
     fh = await mount.open()
     await mount.set(fh, WRITE)
-    mount.fs.write(mount.ino, fh, 0, memoryview(b"data"), False)
+    mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
     if how == "flush":
         await mount.flush(fh)
     else:
@@ -127,7 +127,7 @@ async def test_what_was_written_is_stored_before_a_lock_is_given_up(mount: Mount
 async def test_a_lock_is_given_up_also_when_the_data_cannot_be_stored(mount: Mount) -> None:
     fh = await mount.open()
     await mount.set(fh, WRITE)
-    mount.fs.write(mount.ino, fh, 0, memoryview(b"data"), False)
+    mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
     mount.meta.failures["commit_slices"] = errno.EIO
     with pytest.raises(FsError):
         await mount.set(fh, UNLOCK)
@@ -140,7 +140,7 @@ async def test_whoever_gets_a_lock_sees_what_others_wrote_before(mount: Mount) -
     mount.meta.foreign_write(mount.ino, b"theirs", told=False)
     await mount.set(fh, WRITE)
     assert (mount.ino, True) in mount.kernel.inodes
-    assert await answer(mount.fs.read(mount.ino, fh, 0, 100)) == [b"theirs"]
+    assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
     mount.kernel.inodes.clear()
     await mount.set(fh, WRITE)
     assert mount.kernel.inodes == [], "nothing has changed since"
@@ -152,7 +152,7 @@ async def test_a_wait_ends_with_the_push_and_then_the_file_is_asked_for(mount: M
     mount.meta.foreign_write(mount.ino, b"theirs", told=False)
     mount.theirs(F_UNLCK)
     await task
-    assert await answer(mount.fs.read(mount.ino, fh, 0, 100)) == [b"theirs"]
+    assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
 
 
 async def test_a_push_before_the_answer_counts(mount: Mount) -> None:
@@ -199,7 +199,7 @@ async def test_an_interrupted_wait_is_given_up(mount: Mount) -> None:
     with pytest.raises(FsError, match="EINTR"):
         await task
     assert mount.meta.counts["cancel_lock"] == 1
-    assert mount.fs.flush(mount.ino, fh, 7) is None, "nothing is held"
+    assert mount.fs.locks.flush(mount.ino, fh, 7) is None, "nothing is held"
 
 
 async def test_an_interrupt_that_comes_after_the_grant_leaves_the_lock(mount: Mount) -> None:
@@ -239,8 +239,8 @@ async def test_a_session_that_ends_takes_locks_and_waits_along(mount: Mount) -> 
     await mount.set(fh, WRITE)
     for _ in range(2):
         with pytest.raises(FsError, match="EIO"):
-            await mount.fs.write(mount.ino, fh, 0, memoryview(b"late"), False)  # type: ignore[misc]
-    assert mount.fs.write(mount.ino, waiter, 0, memoryview(b"fine"), False) == 4
+            await mount.fs.io.write(mount.ino, fh, 0, memoryview(b"late"), False)  # type: ignore[misc]
+    assert mount.fs.io.write(mount.ino, waiter, 0, memoryview(b"fine"), False) == 4
 
 
 async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
@@ -250,7 +250,7 @@ async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
     mount.meta.reset("expired")
     await mount.fs.known.settled()
     await mount.flush(fh)
-    mount.fs.release(mount.ino, fh)
+    mount.fs.locks.release(mount.ino, fh)
     assert mount.fs.locks._lost == {}
     fresh = await mount.open()
     await mount.set(fresh, WRITE)

@@ -49,7 +49,7 @@ class Run:
 
     async def prepare(self) -> None:
         for number in range(1, DIRS + 1):
-            made = await self.fs.mkdir(ROOT, b"dir%d" % number, 0o755, 0, USER)
+            made = await self.fs.names.mkdir(ROOT, b"dir%d" % number, 0o755, 0, USER)
             assert made.ino == ROOT + number
         self.meta.populate(ROOT, NAMES[:4])
         if len(self.meta.router.state.directories):
@@ -98,26 +98,30 @@ class Run:
         fs, (parent, one) = self.fs, places[0]
         ino = self.ino_of(parent, one)
         if action == "lookup":
-            self.start(lambda: fs.lookup(parent, one, USER))
+            self.start(lambda: fs.names.lookup(parent, one, USER))
         elif action == "getattr":
-            self.start(lambda: fs.getattr(ino, None))
+            self.start(lambda: fs.attributes.getattr(ino, None))
         elif action == "chmod":
-            self.start(lambda: fs.setattr(ino, Changes(1, self.meta.store.index_applied & 0o777, 0, 0, 0, 0, 0, 0), None, USER))
+            self.start(
+                lambda: fs.attributes.setattr(
+                    ino, Changes(1, self.meta.store.index_applied & 0o777, 0, 0, 0, 0, 0, 0), None, USER
+                )
+            )
         elif action == "create":
             self.start(lambda: self.create(parent, one), *places)
         elif action == "mkdir":
-            self.start(lambda: fs.mkdir(parent, one, 0o755, 0, USER), *places)
+            self.start(lambda: fs.names.mkdir(parent, one, 0o755, 0, USER), *places)
         elif action == "link":
-            self.start(lambda: fs.link(ino, *places[1], USER), places[1])
+            self.start(lambda: fs.names.link(ino, *places[1], USER), places[1])
         elif action == "rename":
             if ino != self.ino_of(*places[1]):
-                self.start(lambda: fs.rename(*places[0], *places[1], 0, USER), *places)
+                self.start(lambda: fs.names.rename(*places[0], *places[1], 0, USER), *places)
         else:
-            self.start(lambda: getattr(fs, action)(parent, one, USER), *places)
+            self.start(lambda: getattr(fs.names, action)(parent, one, USER), *places)
 
     async def create(self, parent: int, one: bytes) -> None:
-        attr, opened = await self.fs.create(parent, one, 0o644, 0, os.O_RDWR, USER._replace(uid=0))
-        self.fs.release(attr.ino, opened.fh)
+        attr, opened = await self.fs.io.create(parent, one, 0o644, 0, os.O_RDWR, USER._replace(uid=0))
+        self.fs.locks.release(attr.ino, opened.fh)
 
     def theirs(self, action: str, places: list[tuple[int, bytes]]) -> None:
         (parent, one) = places[0]
@@ -146,7 +150,7 @@ class Run:
         for parent in range(ROOT, ROOT + DIRS + 1):
             truth = meta.entries(parent)
             for one in NAMES:
-                found = await answer(fs.lookup(parent, one, USER))
+                found = await answer(fs.names.lookup(parent, one, USER))
                 assert (found and found.ino) == (truth[one][0] if one in truth else None), (parent, one)
                 if found is not None:
                     assert seen(found.raw) == seen(meta.attr(found.ino))
@@ -155,7 +159,7 @@ class Run:
             assert [item.cookie for item in listed[2:]] == sorted(cookie for _, cookie in truth.values())
             for item in listed[2:]:
                 assert item.attr is None or seen(item.attr.raw) == seen(meta.attr(item.ino))
-            assert seen((await answer(fs.getattr(parent, None))).raw) == seen(meta.attr(parent))
+            assert seen((await answer(fs.attributes.getattr(parent, None))).raw) == seen(meta.attr(parent))
         assert not meta.holds
 
 

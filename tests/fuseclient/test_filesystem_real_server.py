@@ -56,10 +56,10 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[FileSystem, FileSystem]]:
 
 async def test_what_one_mount_writes_the_other_reads(pair: tuple[FileSystem, FileSystem]) -> None:
     one, other = pair
-    top = (await one.mkdir(one.root, b"d", 0o755, 0, USER)).ino
+    top = (await one.names.mkdir(one.root, b"d", 0o755, 0, USER)).ino
     for size in (0, 5, 4096, 5000, 9 << 20):
         name, content = b"f%d" % size, os.urandom(size)
-        attr, opened = await one.create(top, name, 0o644, 0, os.O_RDWR, USER)
+        attr, opened = await one.io.create(top, name, 0o644, 0, os.O_RDWR, USER)
         for at in range(0, size, 1 << 20):
             await write(one, attr.ino, opened.fh, at, content[at : at + (1 << 20)])
         assert await read(one, attr.ino, opened.fh, 0, size + 10) == content
@@ -74,23 +74,23 @@ async def test_what_one_mount_writes_the_other_reads(pair: tuple[FileSystem, Fil
 
 async def test_times_size_and_mode_survive(pair: tuple[FileSystem, FileSystem]) -> None:
     one, other = pair
-    attr, opened = await one.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
+    attr, opened = await one.io.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
     await write(one, attr.ino, opened.fh, 0, b"hello")
-    await one.setattr(attr.ino, Changes(1 << 4 | 1 << 5, 0, 0, 0, 0, 7, 1234567890123456789, 0), opened.fh, USER)
+    await one.attributes.setattr(attr.ino, Changes(1 << 4 | 1 << 5, 0, 0, 0, 0, 7, 1234567890123456789, 0), opened.fh, USER)
     await close(one, attr.ino, opened.fh)
     found = (await lookup(other, one.root, b"f")).fields
     assert (found.size, found.mtime_s, found.mtime_nsec) == (5, 1234567890, 123456789)
     await other.setattr(attr.ino, Changes(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
 
     async def shrunk() -> bool:
-        return (await answer(one.getattr(attr.ino, None))).fields.size == 3
+        return (await answer(one.attributes.getattr(attr.ino, None))).fields.size == 3
 
     await until(shrunk, "the truncation is seen")
 
 
 async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSystem, FileSystem]) -> None:
     one, other = pair
-    attr, opened = await one.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
+    attr, opened = await one.io.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
     await write(one, attr.ino, opened.fh, 0, b"hello")
     await answer(one.fsync(attr.ino, opened.fh, False))
     await other.unlink(one.root, b"f", USER)
@@ -108,16 +108,16 @@ async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSyst
 
 async def _replace(fs: FileSystem, content: bytes) -> int:
     """Put a new file in the place of `f`."""
-    attr, opened = await fs.create(fs.root, b"new", 0o644, 0, os.O_RDWR, USER)
+    attr, opened = await fs.io.create(fs.root, b"new", 0o644, 0, os.O_RDWR, USER)
     await write(fs, attr.ino, opened.fh, 0, content)
     await close(fs, attr.ino, opened.fh)
-    await fs.rename(fs.root, b"new", fs.root, b"f", 0, USER)
+    await fs.names.rename(fs.root, b"new", fs.root, b"f", 0, USER)
     return attr.ino
 
 
 async def _gone(fs: FileSystem, ino: int) -> bool:
     try:
-        opened = await answer(fs.open(ino, os.O_RDONLY, USER))
+        opened = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     except FsError as error:
         return error.errno in (errno.ENOENT, errno.ESTALE)
     await close(fs, ino, opened.fh)
@@ -145,16 +145,16 @@ async def test_what_a_second_lookup_finds_can_be_opened_though_it_is_replaced(pa
 async def test_a_removed_directory_lives_on_for_those_who_are_in_it(pair: tuple[FileSystem, FileSystem]) -> None:
     one, other = pair
     for remover, stays in ((one, other), (other, other)):
-        made = (await one.mkdir(one.root, b"d", 0o750, 0, USER)).ino
+        made = (await one.names.mkdir(one.root, b"d", 0o750, 0, USER)).ino
         assert (await lookup(stays, stays.root, b"d")).ino == made
         await remover.rmdir(remover.root, b"d", USER)
 
         async def nameless(ino: int = made, stays: FileSystem = stays) -> bool:
-            return (await answer(stays.getattr(ino, None))).fields.nlink == 0
+            return (await answer(stays.attributes.getattr(ino, None))).fields.nlink == 0
 
         await until(nameless, "the directory has no name")
-        assert (await answer(stays.getattr(made, None))).fields.mode & 0o777 == 0o750
+        assert (await answer(stays.attributes.getattr(made, None))).fields.mode & 0o777 == 0o750
         assert await lookup(stays, made, b"f") is None
-        assert await answer(stays.listxattr(made, USER)) == b""
+        assert await answer(stays.attributes.listxattr(made, USER)) == b""
         with pytest.raises(FsError, match="ENOENT"):
-            await stays.mkdir(made, b"f", 0o755, 0, USER)
+            await stays.names.mkdir(made, b"f", 0o755, 0, USER)

@@ -10,8 +10,9 @@ from local_mount import SUPERUSER, USER, data_path
 from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
+from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import Caller, Changes
-from keelfs.client.squash import Squash, SquashedFileSystem
+from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.protos import meta_pb2 as pb
 
 pytestmark = pytest.mark.usefixtures("privileges")
@@ -45,58 +46,62 @@ def test_who_is_mapped(who: str, uid: int, mapped: bool) -> None:
 
 
 async def test_changes_of_mapped_callers_are_enforced_and_of_others_not(meta: LocalMeta) -> None:
-    fs = SquashedFileSystem(meta, data_path(meta), Squash("root", 99, 98))
+    fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root", 99, 98))
     chmod(meta, ROOT, 0o777)
-    await fs.mkdir(ROOT, b"d", 0o755, 0, SUPERUSER)
+    await fs.names.mkdir(ROOT, b"d", 0o755, 0, SUPERUSER)
     assert last(meta, "mkdir") == (99, 98, True)
-    await fs.mkdir(ROOT, b"e", 0o755, 0, USER)
+    await fs.names.mkdir(ROOT, b"e", 0o755, 0, USER)
     assert last(meta, "mkdir") == (USER.uid, USER.gid, False)
-    await fs.unlink(ROOT, b"f", SUPERUSER)
+    await fs.names.unlink(ROOT, b"f", SUPERUSER)
     assert last(meta, "unlink") == (99, 98, True)
-    await fs.tmpfile(ROOT, 0o644, 0, os.O_RDWR, SUPERUSER)
+    await fs.io.tmpfile(ROOT, 0o644, 0, os.O_RDWR, SUPERUSER)
     assert last(meta, "tmpfile") == (99, 98, True)
 
 
 async def test_what_is_known_is_not_told_to_a_mapped_caller_unasked(meta: LocalMeta) -> None:
-    fs = SquashedFileSystem(meta, data_path(meta), Squash("root"))
-    await answer(fs.lookup(ROOT, b"f", USER))
+    fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root"))
+    await answer(fs.names.lookup(ROOT, b"f", USER))
     chmod(meta, ROOT, 0o700)
-    assert await answer(fs.lookup(ROOT, b"f", USER)) is not None
-    for action in (fs.lookup(ROOT, b"f", SUPERUSER), fs.opendir(ROOT, SUPERUSER), fs.access(ROOT, 4, SUPERUSER)):
+    assert await answer(fs.names.lookup(ROOT, b"f", USER)) is not None
+    for action in (
+        fs.names.lookup(ROOT, b"f", SUPERUSER),
+        fs.listings.opendir(ROOT, SUPERUSER),
+        fs.attributes.access(ROOT, 4, SUPERUSER),
+    ):
         with pytest.raises(FsError, match="EACCES"):
             await answer(action)
-    assert await answer(fs.access(ROOT, 4, USER)) is None
+    assert await answer(fs.attributes.access(ROOT, 4, USER)) is None
     chmod(meta, ROOT, 0o755)
-    assert await answer(fs.lookup(ROOT, b"none", SUPERUSER)) is None
+    assert await answer(fs.names.lookup(ROOT, b"none", SUPERUSER)) is None
 
 
 async def test_a_truncation_that_is_refused_forgets_nothing(meta: LocalMeta) -> None:
     """The client drops what lies beyond the new end before it sends the change."""
-    fs = SquashedFileSystem(meta, data_path(meta), Squash("root"))
+    fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root"))
     ino = meta.path(b"f").ino
-    opened = await answer(fs.open(ino, os.O_WRONLY, USER))
-    fs.write(ino, opened.fh, 0, memoryview(b"kept"), False)
+    opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+    fs.io.write(ino, opened.fh, 0, memoryview(b"kept"), False)
     with pytest.raises(FsError):
-        await fs.setattr(ino, Changes(FATTR_SIZE, 0, 0, 0, 0, 0, 0, 0), None, SUPERUSER)
-    await answer(fs.flush(ino, opened.fh, 0))
+        await fs.attributes.setattr(ino, Changes(FATTR_SIZE, 0, 0, 0, 0, 0, 0, 0), None, SUPERUSER)
+    await answer(fs.locks.flush(ino, opened.fh, 0))
     assert meta.content(ino) == b"kept"
 
 
 async def test_through_a_descriptor_nothing_is_checked_but_set_id_falls(meta: LocalMeta) -> None:
-    fs = SquashedFileSystem(meta, data_path(meta), Squash("root"))
+    fs = SquashedCalls(FileSystem(meta, data_path(meta)), Squash("root"))
     ino = meta.path(b"f").ino
     chmod(meta, ino, 0o666)
-    opened = await answer(fs.open(ino, os.O_WRONLY, SUPERUSER))
+    opened = await answer(fs.io.open(ino, os.O_WRONLY, SUPERUSER))
     assert last(meta, "open")[2]
     chmod(meta, ino, 0o644)
-    await fs.setattr(ino, Changes(FATTR_SIZE, 0, 0, 0, 5, 0, 0, 0), opened.fh, SUPERUSER)
+    await fs.attributes.setattr(ino, Changes(FATTR_SIZE, 0, 0, 0, 5, 0, 0, 0), opened.fh, SUPERUSER)
     assert meta.asked("setattr")[-1].valid == FATTR_SIZE | FATTR_KILL
     chmod(meta, ino, 0o4644)
-    await answer(fs.write(ino, opened.fh, 0, memoryview(b"x"), False))
-    await answer(fs.flush(ino, opened.fh, 0))
+    await answer(fs.io.write(ino, opened.fh, 0, memoryview(b"x"), False))
+    await answer(fs.locks.flush(ino, opened.fh, 0))
     assert not meta.inode(ino).mode & 0o4000
     chmod(meta, ino, 0o4644)
-    await answer(fs.fallocate(ino, opened.fh, 0, 100, 0, SUPERUSER))
+    await answer(fs.io.fallocate(ino, opened.fh, 0, 100, 0, SUPERUSER))
     assert not meta.inode(ino).mode & 0o4000
-    fs.release(ino, opened.fh)
+    fs.locks.release(ino, opened.fh)
     assert not fs._theirs

@@ -59,14 +59,14 @@ async def test_changes_whose_answers_were_lost_are_applied_once(both: Scene) -> 
 
 async def test_an_open_file_keeps_its_written_data_and_loses_its_lock(both: Scene) -> None:
     fs, lock = both.one.fs, LockRange(7, 1, 1, 0, 2**63 - 1, 0)
-    attr, opened = await answer(fs.create(fs.root, b"open", 0o644, 0, os.O_RDWR, USER))
+    attr, opened = await answer(fs.io.create(fs.root, b"open", 0o644, 0, os.O_RDWR, USER))
     await write(fs, attr.ino, opened.fh, 0, DATA)
     ino = await both.one.ino("d/old")
-    locked = await answer(fs.open(ino, os.O_RDWR, USER))
-    await answer(fs.setlk(ino, locked.fh, lock, wait=False))
+    locked = await answer(fs.io.open(ino, os.O_RDWR, USER))
+    await answer(fs.locks.setlk(ino, locked.fh, lock, wait=False))
     async with both.away():
         await both.expire()
-        await answer(both.two.fs.setlk(ino, 0, lock, wait=False))
+        await answer(both.two.fs.locks.setlk(ino, 0, lock, wait=False))
     await close(fs, attr.ino, opened.fh)
     assert await both.two.read("open") == DATA
     with pytest.raises(FsError, match="EIO"):

@@ -52,7 +52,7 @@ async def held() -> Held:
     meta = LocalMeta(leases=True)
     made = Held(meta, mount(meta))
     meta.router.journal.set_aside_in(open_shelter(meta, made.fs.known.data, made.fs, "/mnt"))
-    made.top = (await made.fs.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
+    made.top = (await made.fs.names.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
     made.file = await make(made.fs, made.top, b"file")
     await made.written()
     assert len(meta.router.state.directories) == 1
@@ -80,7 +80,7 @@ async def test_reads_move_the_access_time_under_a_lease(held: Held) -> None:
 
 
 async def test_a_removed_file_that_is_open_can_be_used_under_a_lease(held: Held) -> None:
-    attr, opened = await held.fs.create(held.top, b"short-lived", 0o644, 0, os.O_RDWR, USER)
+    attr, opened = await held.fs.io.create(held.top, b"short-lived", 0o644, 0, os.O_RDWR, USER)
     held.meta.holding = True  # the service is slow
     await held.change(unlink=pb.Unlink(parent=held.top, name=b"short-lived"))
     asking = asyncio.ensure_future(held.read(getattr=pb.GetAttr(ino=attr.ino)))
@@ -90,7 +90,7 @@ async def test_a_removed_file_that_is_open_can_be_used_under_a_lease(held: Held)
     held.meta.deliver()
     assert Attr((await asking).attr).fields.nlink == 0
     await held.change(setattr=pb.SetAttr(ino=attr.ino, valid=8, size=10))
-    held.fs.release(attr.ino, opened.fh)
+    held.fs.locks.release(attr.ino, opened.fh)
     assert len(held.meta.router.state.directories)
 
 
@@ -198,7 +198,7 @@ async def test_callers_wait_when_too_much_is_not_answered(held: Held, monkeypatc
 
 @pytest.mark.parametrize("call", ["fsync", "fsyncdir", "close"])
 async def test_it_waits_until_everything_is_durable(held: Held, call: str) -> None:
-    attr, opened = await held.fs.create(held.top, b"new", 0o644, 0, os.O_RDWR, USER)
+    attr, opened = await held.fs.io.create(held.top, b"new", 0o644, 0, os.O_RDWR, USER)
     held.meta.holding = True
     await held.change(mkdir=pb.MkDir(parent=held.top, name=b"below", mode=0o755))
     calls = {
@@ -220,8 +220,8 @@ async def test_it_waits_until_everything_is_durable(held: Held, call: str) -> No
 async def test_a_change_of_contents_is_read_at_once_through_an_open_file(held: Held, what: str) -> None:
     """Versions do not grow under a lease, so they do not tell what was read before."""
     fs, caller = held.fs, USER._replace(uid=0)
-    attr, opened = await fs.create(held.top, b"data", 0o644, 0, os.O_RDWR, caller)
-    _, source = await fs.create(held.top, b"source", 0o644, 0, os.O_RDWR, caller)
+    attr, opened = await fs.io.create(held.top, b"data", 0o644, 0, os.O_RDWR, caller)
+    _, source = await fs.io.create(held.top, b"source", 0o644, 0, os.O_RDWR, caller)
     fs_source = Attr((await held.read(lookup=pb.Lookup(parent=held.top, name=b"source"))).attr).ino
     for ino, fh, text in ((attr.ino, opened.fh, b"old bytes"), (fs_source, source.fh, b"new bytes")):
         await write(fs, ino, fh, 0, text)
@@ -229,11 +229,11 @@ async def test_a_change_of_contents_is_read_at_once_through_an_open_file(held: H
         assert await read(fs, ino, fh) == text
     if what == "truncate":
         for size in (0, 9):
-            await answer(fs.setattr(attr.ino, Changes(8, 0, 0, 0, size, 0, 0, 0), opened.fh, caller))
+            await answer(fs.attributes.setattr(attr.ino, Changes(8, 0, 0, 0, size, 0, 0, 0), opened.fh, caller))
     elif what == "copy":
-        assert await fs.copy_range(fs_source, source.fh, 0, attr.ino, opened.fh, 0, 9, caller) == 9
+        assert await fs.io.copy_range(fs_source, source.fh, 0, attr.ino, opened.fh, 0, 9, caller) == 9
     else:
-        await fs.fallocate(attr.ino, opened.fh, 0, 9, 0x10 if what == "zero" else 3, caller)
+        await fs.io.fallocate(attr.ino, opened.fh, 0, 9, 0x10 if what == "zero" else 3, caller)
     assert await read(fs, attr.ino, opened.fh) == (b"new bytes" if what == "copy" else bytes(9))
     assert len(held.meta.router.state.directories)
 

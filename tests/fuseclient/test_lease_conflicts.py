@@ -157,7 +157,7 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
         await both.one.write("d/new", OLD)
         async with meanwhile(both):
             await both.two.unlink("d/f")
-            await answer(both.two.fs.rmdir(both.two.fs.root, b"d", USER))
+            await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
     assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
     private = (await both.two.find(both.one.shelter.named[0].place.split("/")[2])).fields
     assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
@@ -185,7 +185,7 @@ async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, 
         await both.one.write("d/tmp", MINE)
         await both.one.rename("d/tmp", "d/f")
         async with meanwhile(both):
-            await answer(both.two.fs.rmdir(*await both.two.place("d/archive"), USER))
+            await answer(both.two.fs.names.rmdir(*await both.two.place("d/archive"), USER))
     assert await set_aside(both) == {"d/archive/f": OLD, "d/f": MINE}
 
 
@@ -205,13 +205,13 @@ async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene
     """A copy has no data of its own that could be set aside, so its close must not succeed before the service has it."""
     fs, source = both.one.fs, await both.one.ino("d/f")
     async with both.away():
-        reading = await answer(fs.open(source, os.O_RDONLY, USER))
+        reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
         if how == "small copy":
-            attr, opened = await answer(fs.create(*await both.one.place("d/copy"), 0o644, 0, os.O_WRONLY, USER))
+            attr, opened = await answer(fs.io.create(*await both.one.place("d/copy"), 0o644, 0, os.O_WRONLY, USER))
             ino = attr.ino
-            await fs.copy_range(source, reading.fh, 0, ino, opened.fh, 0, len(OLD), USER)
+            await fs.io.copy_range(source, reading.fh, 0, ino, opened.fh, 0, len(OLD), USER)
         else:
-            ino, opened = source, await answer(fs.open(source, os.O_WRONLY, USER))
+            ino, opened = source, await answer(fs.io.open(source, os.O_WRONLY, USER))
             await write(fs, ino, opened.fh, 0, MINE * 200)
             await both.one.data.store()
         closing = asyncio.ensure_future(close(fs, ino, opened.fh))
@@ -297,7 +297,7 @@ async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene)
 async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_journaled: bool) -> None:
     fs, ino = both.one.fs, await both.one.ino("d/f")
     async with both.away():
-        opened = await answer(fs.open(ino, os.O_RDWR | (os.O_TRUNC if is_journaled else 0), USER))
+        opened = await answer(fs.io.open(ino, os.O_RDWR | (os.O_TRUNC if is_journaled else 0), USER))
         await write(fs, ino, opened.fh, 0, MINE)
         async with meanwhile(both):
             await both.two.write("d/f", THEIRS)

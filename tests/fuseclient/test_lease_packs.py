@@ -51,11 +51,11 @@ async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, 
     fs, large = both.one.fs, DATA * 200
     await both.one.write("d/source", large)
     await both.one.write("d/small", DATA)
-    attr, opened = await fs.create(*await both.one.place("d/large"), 0o644, 0, os.O_WRONLY, USER)
+    attr, opened = await fs.io.create(*await both.one.place("d/large"), 0o644, 0, os.O_WRONLY, USER)
     if how == "copied":
         source = await both.one.ino("d/source")
-        reading = await fs.open(source, os.O_RDONLY, USER)
-        await fs.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, len(large), USER)
+        reading = await fs.io.open(source, os.O_RDONLY, USER)
+        await fs.io.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, len(large), USER)
     else:
         await write(fs, attr.ino, opened.fh, 0, large)
     if how == "committed before the close":
@@ -68,10 +68,10 @@ async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, 
 async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: Scene) -> None:
     await both.one.write("d/first", DATA)  # waits for slice numbers
     fs, mtime_ns = both.one.fs, 10**18
-    attr, opened = await fs.create(*await both.one.place("d/f"), 0o644, 0, os.O_WRONLY, USER)
+    attr, opened = await fs.io.create(*await both.one.place("d/f"), 0o644, 0, os.O_WRONLY, USER)
     await write(fs, attr.ino, opened.fh, 0, DATA)
     with mock.patch.object(both.one.meta, "change", wraps=both.one.meta.change) as changed:
-        await fs.setattr(attr.ino, Changes(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), opened.fh, USER)
+        await fs.attributes.setattr(attr.ino, Changes(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), opened.fh, USER)
         await close(fs, attr.ino, opened.fh)
     assert not any(call.args[0].HasField("setattr") for call in changed.call_args_list)
     assert times_of(await both.two.find("d/f"))[1] == mtime_ns
@@ -93,7 +93,7 @@ async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
 
 
 async def test_a_rename_of_a_file_that_is_still_open_follows_its_data(both: Scene) -> None:
-    attr, opened = await both.one.fs.create(*await both.one.place("d/draft"), 0o644, 0, os.O_WRONLY, USER)
+    attr, opened = await both.one.fs.io.create(*await both.one.place("d/draft"), 0o644, 0, os.O_WRONLY, USER)
     await write(both.one.fs, attr.ino, opened.fh, 0, DATA)
     await both.one.rename("d/draft", "d/final")
     assert await both.two.read("d/final") == DATA

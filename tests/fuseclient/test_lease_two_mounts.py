@@ -59,7 +59,7 @@ async def test_a_mount_that_is_alone_in_a_directory_gets_it_and_others_forget_it
     assert await both.one.holds("d/old")
     await both.one.write("d/new", b"new")
     await both.one.write("d/old", b"longer")
-    assert (await answer(both.two.fs.getattr(old, None))).fields.size == len(b"longer")
+    assert (await answer(both.two.fs.attributes.getattr(old, None))).fields.size == len(b"longer")
     assert await both.two.read("d/new") == b"new"
 
 
@@ -78,7 +78,7 @@ async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both:
 
 async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene) -> None:
     ino = await both.two.ino("d/old")
-    opened = await answer(both.two.fs.open(ino, os.O_RDONLY, USER))
+    opened = await answer(both.two.fs.io.open(ino, os.O_RDONLY, USER))
     await both.one.take("d")
     assert not await both.one.holds("d/old")
     await both.one.write("d/old", b"new")
@@ -105,7 +105,7 @@ async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scen
     if cached:
         await both.one.read("d/old")
     ino = await both.one.ino("d/old")
-    opened = await answer(both.one.fs.open(ino, os.O_RDONLY, USER))
+    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
     await getattr(both, remover).unlink("d/old")
     await both.one.sync()
     assert both.harness.server.leader_state.tables.open_files.held(ino)
@@ -133,7 +133,7 @@ async def test_no_directory_moves_below_itself_through_one_that_is_not_held(both
     for path in ("top", "top/a", "top/a/gap", "top/a/gap/below"):
         await both.one.mkdir(path)
     await both.one.sync()
-    await answer(both.two.fs.getattr(await both.one.ino("top/a/gap"), None))
+    await answer(both.two.fs.attributes.getattr(await both.one.ino("top/a/gap"), None))
     with pytest.raises(FsError, match="EINVAL"):
         await both.one.rename("top/a", "top/a/gap/below/a")
 
@@ -160,10 +160,10 @@ async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(bo
     await both.one.take("d")
     await both.one.sync()
     ino, lock = await both.one.ino("d/old"), LockRange(7, 1, 1, 0, 2**63 - 1, 0)
-    await answer(both.one.fs.setlk(ino, 0, lock, wait=False))
+    await answer(both.one.fs.locks.setlk(ino, 0, lock, wait=False))
     both.store.open.clear()  # delays the recall
     await both.one.write("d/f", bytes(9000))
-    locking = asyncio.ensure_future(both.two.fs.setlk(ino, 0, lock, wait=True))
+    locking = asyncio.ensure_future(both.two.fs.locks.setlk(ino, 0, lock, wait=True))
     await until(lambda: ino not in both.one.meta.router.state.inodes, "the recall")
     if meanwhile == "reconnect":
         both.two.fs.reset(RECONNECTED)

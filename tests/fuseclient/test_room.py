@@ -45,15 +45,15 @@ class Mounted:
         return self.meta.leader.tables.reservations.held
 
     async def open(self, name: bytes) -> tuple[int, int]:
-        attr, opened = await self.fs.create(ROOT, name, 0o644, 0, os.O_RDWR | os.O_CREAT, USER)
+        attr, opened = await self.fs.io.create(ROOT, name, 0o644, 0, os.O_RDWR | os.O_CREAT, USER)
         return attr.ino, opened.fh
 
     async def write(self, file: tuple[int, int], offset: int, size: int) -> int:
-        return await answer(self.fs.write(*file, offset, memoryview(bytes(size)), False))
+        return await answer(self.fs.io.write(*file, offset, memoryview(bytes(size)), False))
 
     async def close(self, file: tuple[int, int]) -> None:
-        await answer(self.fs.flush(*file, 0))
-        self.fs.release(*file)
+        await answer(self.fs.locks.flush(*file, 0))
+        self.fs.locks.release(*file)
         await self.fs.known.settled()
 
 
@@ -101,18 +101,18 @@ async def test_a_tree_that_is_made_here_asks_once() -> None:
     mounted = Mounted(64 << 20)
 
     async def fill(parent: int, name: bytes) -> None:
-        attr, opened = await mounted.fs.create(parent, name, 0o644, 0, os.O_RDWR | os.O_CREAT, USER)
+        attr, opened = await mounted.fs.io.create(parent, name, 0o644, 0, os.O_RDWR | os.O_CREAT, USER)
         await mounted.write((attr.ino, opened.fh), 0, UNIT)
 
     folders = [ROOT]
     for _ in range(5):
-        folders.append((await mounted.fs.mkdir(folders[-1], b"d", 0o755, 0, USER)).ino)
+        folders.append((await mounted.fs.names.mkdir(folders[-1], b"d", 0o755, 0, USER)).ino)
         await fill(folders[-1], b"f")
     assert mounted.meta.counts["reserve_room"] == 1
-    await mounted.fs.rename(folders[4], b"f", ROOT, b"moved", 0, USER)
+    await mounted.fs.names.rename(folders[4], b"f", ROOT, b"moved", 0, USER)
     await fill(folders[5], b"g")
     assert mounted.meta.counts["reserve_room"] == 1
-    await mounted.fs.rename(folders[4], b"d", ROOT, b"elsewhere", 0, USER)  # there may be other limits
+    await mounted.fs.names.rename(folders[4], b"d", ROOT, b"elsewhere", 0, USER)  # there may be other limits
     await fill(folders[5], b"h")
     assert mounted.meta.counts["reserve_room"] == 2
 
@@ -166,7 +166,7 @@ async def test_limits_may_come_and_go() -> None:
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 2 * UNIT) == 2 * UNIT
     assert not mounted.meta.counts["reserve_room"]
-    await answer(mounted.fs.flush(*file, 0))
+    await answer(mounted.fs.locks.flush(*file, 0))
     mounted.limit(UNIT)
     with pytest.raises(FsError):
         await mounted.write(file, 2 * UNIT, UNIT)

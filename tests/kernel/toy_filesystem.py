@@ -48,9 +48,10 @@ class ToyFilesystem:
 
     def __init__(self, *, ttl_s: float = 1.0, null_io: bool = False) -> None:
         self.entry_ttl_s = self.attr_ttl_s = self.negative_ttl_s = ttl_s
+        self.names = self.attributes = self.io = self.locks = self.listings = self
         self.null_io = null_io
         self.kernel: KernelCache | None = None
-        self.locks: dict[tuple[int, int], LockRange] = {}
+        self.held_locks: dict[tuple[int, int], LockRange] = {}
         self.nodes = {ROOT: Node(ROOT, stat.S_IFDIR | 0o755, Caller(os.getuid(), os.getgid(), 0), ROOT)}
         self.next_ino = 100
         self.forgotten: list[int] = []
@@ -354,18 +355,18 @@ class ToyFilesystem:
     # --- locks: one owner a file and kind
 
     async def getlk(self, ino: int, fh: int, lock: LockRange) -> LockRange:
-        holder = self.locks.get((ino, lock.kind))
+        holder = self.held_locks.get((ino, lock.kind))
         return lock._replace(type=2) if holder is None or holder.owner == lock.owner else holder
 
     async def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
         self.calls.append(("setlk", lock.kind, lock.type, lock.first, lock.last, wait, bool(lock.pid)))
-        holder = self.locks.get((ino, lock.kind))
+        holder = self.held_locks.get((ino, lock.kind))
         mine = holder is None or holder.owner == lock.owner
         if lock.type == 2:
             if mine:
-                self.locks.pop((ino, lock.kind), None)
+                self.held_locks.pop((ino, lock.kind), None)
         elif mine:
-            self.locks[ino, lock.kind] = lock
+            self.held_locks[ino, lock.kind] = lock
         elif not wait:
             raise FsError(errno.EAGAIN)
         else:

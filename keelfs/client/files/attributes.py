@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
@@ -63,7 +63,17 @@ _CAPABILITY: Final = b"security.capability"
 _ACLS: Final = (b"system.posix_acl_access", b"system.posix_acl_default")
 
 
+class VirtualXattrs(Protocol):
+    """Extended attributes that the mount computes. Their names begin with `prefix`, and their callers are not squashed."""
+
+    prefix: bytes
+
+    def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
+
+
 class Attributes:
+    virtual: VirtualXattrs | None = None  # with warm-up
+
     def __init__(self, known: MetadataCache, io: FileIo, idle: IdleChanges, clock: Callable[[], float], acl: bool) -> None:
         self._known = known
         self._meta = known.meta
@@ -245,6 +255,8 @@ class Attributes:
     # extended attributes
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        if self.virtual is not None and name.startswith(self.virtual.prefix):
+            return self.virtual.answer(ino, name, caller)
         if name in _ACLS and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):

@@ -388,17 +388,29 @@ class FileIo:
     # writing
 
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
+        """Buffer the data at once if nothing has to happen first. Each of the other cases is one step of `_write_slowly`."""
         handle = self._handles.files.get(fh)
-        if handle is None or handle.sync or self.sync or handle.file.busy or handle.file.fixed or self.terms is not None:
-            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
-        file, count = handle.file, len(data)
-        if (file.stale and self._can_refresh(handle)) or (handle.only_appends and file.paged):
-            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
-        place = _place(handle, offset)
-        if file.data.mixes(place, count, handle.append) or (self._room.limited and not self._room.take(file, place, count)):
-            return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
-        waiting = self._put(handle, offset, data, kill_priv)
-        return count if waiting is None else _counted(waiting, count)
+        if handle is not None:  # otherwise another process has issued it, and the file has to be opened again
+            file, count = handle.file, len(data)
+            is_slow = (
+                # The write may be refused: the file is immutable or append-only, or the grant is.
+                file.fixed
+                or self.terms is not None
+                # Something has to follow it: a flush, or a drop of the kernel's pages. A fenced handle has `sync`, too.
+                or handle.sync
+                or self.sync
+                or (handle.only_appends and file.paged)
+                # It has to wait: for a truncation, the file's new size, or a flush that separates appends from other writes.
+                or file.busy
+                or (file.stale and self._can_refresh(handle))
+                or file.data.mixes(place := _place(handle, offset), count, handle.append)
+                # It needs more quota than is reserved. This comes last, because `take` uses the reservation up.
+                or (self._room.limited and not self._room.take(file, place, count))
+            )
+            if not is_slow:
+                waiting = self._put(handle, offset, data, kill_priv)
+                return count if waiting is None else _counted(waiting, count)
+        return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
 
     def _can_refresh(self, handle: Handle) -> bool:
         """Whether a write has to wait for the file's new attributes. While the service is unreachable, only appends wait: a

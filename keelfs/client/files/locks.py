@@ -70,6 +70,8 @@ class LockLog(Protocol):
 
     def waiting(self, seq: int) -> None: ...
     def waited(self, seq: int) -> None: ...
+    def closed(self, fh: int) -> None:
+        """A handle is about to be released, whether or not it has locks."""
 
 
 class Locks:
@@ -121,6 +123,8 @@ class Locks:
         return self._files.flush(ino, fh, lock_owner)
 
     def release(self, ino: int, fh: int) -> None:
+        if self.log is not None:
+            self.log.closed(fh)
         if self._lost:
             self._lost = {key: handles for key, handles in self._lost.items() if handles != {fh}}
         for asked in self._asked:

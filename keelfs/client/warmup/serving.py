@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from keelfs.client.data.data_path import StoreDataPath
     from keelfs.client.filesystem import FileSystem
-    from keelfs.client.operations import Caller
+    from keelfs.client.operations import AttributeOperations, Caller
 
 #: They take cache from other users, so only root and the mount's own user may ask for them.
 _PRIVILEGED: Final = frozenset((Action.PIN, Action.EVICT, Action.GROUP_EVICT))
@@ -34,17 +34,18 @@ class _Requests:
 
     prefix = requests.PREFIX
 
-    def __init__(self, files: FileSystem, *, wants_cache: bool) -> None:
+    def __init__(self, files: FileSystem, attributes: AttributeOperations, *, wants_cache: bool) -> None:
         self.disk: DiskWarmer | None = None
         self.group: GroupWarmer | None = None
         self._files = files
+        self._attributes = attributes
         self._wants_cache = wants_cache
 
     async def answer(self, ino: int, name: bytes, caller: Caller) -> bytes:
         action, offset = requests.parse(name)
         if action in _PRIVILEGED and (caller.uid not in (0, os.geteuid()) or is_lent_root(caller)):
             raise FsError(errno.EPERM)
-        if (checking := self._files.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
+        if (checking := self._attributes.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking
         answer, copies = await self._act(action, ino, offset), self._files.copies
         if action is Action.CHECK and not offset and copies is not None:
@@ -69,10 +70,12 @@ class _Requests:
 
 
 @contextlib.asynccontextmanager
-async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, learns: bool) -> AsyncIterator[None]:
-    """`wants_cache`: the cache's size is not 0."""
+async def warming(
+    files: FileSystem, data: StoreDataPath, attributes: AttributeOperations, *, wants_cache: bool, learns: bool
+) -> AsyncIterator[None]:
+    """`attributes` decides who may read a file. `wants_cache`: the cache's size is not 0."""
     (service, source, cache, settings), clock = data.for_warming(), LoopClock()
-    blocks, answers = Blocks(service, source, settings, files.known), _Requests(files, wants_cache=wants_cache)
+    blocks, answers = Blocks(service, source, settings, files.known), _Requests(files, attributes, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:
         group_prefetch = None
         if data.group is not None:
@@ -89,5 +92,5 @@ async def warming(files: FileSystem, data: StoreDataPath, *, wants_cache: bool, 
             if learns:
                 data.observer = learning = Learning(files.known.meta, blocks, group_prefetch or disk, cache, settings, clock)
                 stack.push_async_callback(learning.close)
-        files.virtual = answers
+        files.attributes.virtual = answers
         yield
