@@ -1,4 +1,4 @@
-"""An object store without keys: it uses the URLs that the mount has received (data/url_source.py).
+"""An object store without keys: it uses the URLs that the mount has received (blocks/url_source.py).
 
 A block has one URL for each store of its volume. As in tiered_store.py, a read tries them in turn, a store that has failed is
 tried last for a while, and an object is missing only if all stores say so.
