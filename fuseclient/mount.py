@@ -16,7 +16,9 @@ import gc
 import os
 import signal
 import socket
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
 
@@ -34,15 +36,20 @@ from keelfs.client.assembly import (
     start_background,
     start_data_path,
 )
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
+from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.terms import Terms
 from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.client.statistics import endpoint
+from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
@@ -54,19 +61,11 @@ from keelfs.fuseclient.passthrough.lifetime import passing_through
 from keelfs.fuseclient.storing_status import listing_of, storing_status
 from keelfs.objects.durations import StoreMeter
 from keelfs.objects.stores import is_local
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from keelfs.client.data.data_path import StoreDataPath
-    from keelfs.client.data.volume_store import VolumeStore
-    from keelfs.client.files.quota_reservation import QuotaReservation
-    from keelfs.client.session.terms import Terms
-    from keelfs.client.statistics.meter import RequestMeter
     from keelfs.fuseclient.takeover.worker import Worker
-    from keelfs.objects.volume_settings import VolumeSettings
 
     #: Publishes the statistics, if there are any, while the mount lasts.
     Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
@@ -21,9 +23,6 @@ from keelfs.base.local_socket import listening
 from keelfs.protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
-
     from keelfs.client.data.data_path import StoreDataPath
     from keelfs.client.session.meta_api import MetaApi
 

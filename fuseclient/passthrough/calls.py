@@ -13,26 +13,21 @@ import asyncio
 import contextlib
 import errno
 import os
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
+from keelfs.client.attr import Attr
 from keelfs.client.files.open_files import flags_of
-from keelfs.client.operations import Operations, OperationsWrapper
-from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened, Operations, OperationsWrapper
+from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN, Copies
+from keelfs.fuseclient.passthrough.copy import Copy
+from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import TRUSTED_S
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.attr import Attr
-    from keelfs.client.filesystem import FileSystem
-    from keelfs.client.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened
-    from keelfs.fuseclient.passthrough.copies import Copies
-    from keelfs.fuseclient.passthrough.copy import Copy
-    from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
 

@@ -13,24 +13,20 @@ import contextlib
 import errno
 import resource
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel.replies import is_set_id
-from keelfs.fuseclient.passthrough.copy import Copy
+from keelfs.fuseclient.passthrough.backing import Registrar
+from keelfs.fuseclient.passthrough.copy import Copy, Parts
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
+from keelfs.fuseclient.passthrough.directory import CopyDirectory
 from keelfs.fuseclient.passthrough.handles import KernelHandles
 from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.fuseclient.passthrough.backing import Registrar
-    from keelfs.fuseclient.passthrough.copy import Parts
-    from keelfs.fuseclient.passthrough.directory import CopyDirectory
 
 #: Smaller files gain little, and each copy needs a descriptor.
 FILE_BYTES_MIN: Final = 4 << 20

@@ -26,28 +26,24 @@ import asyncio
 import contextlib
 import contextvars
 import errno
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import data_version_of
+from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.open_files import OpenFile
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.fuseclient.passthrough.copy_file import CopyFile
 from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
-from keelfs.fuseclient.passthrough.records import CHANGING
+from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord, Records
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-    from concurrent.futures import Executor
-
-    from keelfs.client.files.file_io import FileIo
-    from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.files.open_files import OpenFile
-    from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.fuseclient.passthrough.copy_file import CopyFile
-    from keelfs.fuseclient.passthrough.records import CopyRecord, Records
 
 T = TypeVar("T")
 

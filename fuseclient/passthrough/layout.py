@@ -5,18 +5,14 @@ from __future__ import annotations
 import hashlib
 import struct
 from bisect import bisect_right
+from collections.abc import Iterable
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from keelfs.client.attr import data_version_of, size_of
+from keelfs.client.attr import Attr, data_version_of, size_of
 from keelfs.client.data.chunk_maps import CHUNKS_MAX
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from keelfs.client.attr import Attr
-    from keelfs.client.session.slice_service import MetaSliceService
 
 #: The first byte of a range of a file, and the byte after its last.
 Range = tuple[int, int]

@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
 from keelfs.fuseclient.passthrough.calls import PassthroughCalls
-from keelfs.fuseclient.passthrough.copies import Copies
+from keelfs.fuseclient.passthrough.copies import Copies, Limits
 from keelfs.fuseclient.passthrough.copy import Parts
 from keelfs.fuseclient.passthrough.directory import CopyDirectory, new_path
 from keelfs.fuseclient.passthrough.records import Records
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from keelfs.client.filesystem import FileSystem
-    from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.fuseclient.kernel.loop import KernelDriver
-    from keelfs.fuseclient.passthrough.copies import Limits
     from keelfs.fuseclient.takeover.worker import Worker
 
 _THREADS: Final = 4

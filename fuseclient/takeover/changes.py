@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import errno
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover.requests import Requests
+from keelfs.fuseclient.takeover.slots import Record, Slots
+from keelfs.fuseclient.takeover.writes import FileWrites, Writes
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from keelfs.fuseclient.takeover.requests import Requests
-    from keelfs.fuseclient.takeover.slots import Record, Slots
-    from keelfs.fuseclient.takeover.writes import FileWrites, Writes
 
 #: Changes that a successor need not complete. It treats their seqs as answered.
 _DISPENSABLE: Final = frozenset(("lease_ids", "note_reads", "finish_deletes", "compact_chunk", "repack", "cancel_lock"))

@@ -7,26 +7,24 @@ import dataclasses
 import errno
 import struct
 import time
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.log import get_logger
+from keelfs.client.operations import Caller, Operations
+from keelfs.client.statistics.meter import RequestMeter
+from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import OnSignal
+from keelfs.fuseclient.kernel.routes import OnSignal, Port, Reply, Route
+from keelfs.fuseclient.takeover.connection import Connection
+from keelfs.fuseclient.takeover.journal import Journal
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.operations import Caller, Operations
-    from keelfs.client.statistics.meter import RequestMeter
-    from keelfs.fuseclient.kernel import codec
-    from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
-    from keelfs.fuseclient.kernel.routes import Port, Reply, Route
-    from keelfs.fuseclient.takeover.connection import Connection
-    from keelfs.fuseclient.takeover.journal import Journal
 
 #: A request gets EIO when this many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10

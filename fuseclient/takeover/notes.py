@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from keelfs.fuseclient.takeover import records
-
-if TYPE_CHECKING:
-    from keelfs.fuseclient.takeover.slots import Record, Slots
+from keelfs.fuseclient.takeover.slots import Record, Slots
 
 
 class Notes:

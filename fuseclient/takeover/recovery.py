@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import times_of
+from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.events import DORMANT, EXPIRED
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.fuseclient.takeover.client import WorkerSession
+from keelfs.fuseclient.takeover.journal import Journal
+from keelfs.fuseclient.takeover.writes import Write, Writes
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.files.open_files import OpenFile
     from keelfs.client.filesystem import FileSystem
-    from keelfs.client.session.meta_client import MetaClient
-    from keelfs.fuseclient.takeover.client import WorkerSession
-    from keelfs.fuseclient.takeover.journal import Journal
-    from keelfs.fuseclient.takeover.writes import Write, Writes
 
 _log = get_logger(__name__)
 

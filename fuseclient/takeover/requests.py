@@ -7,13 +7,11 @@ reaches a change that it has made before, it gets the recorded outcome instead (
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover.slots import Record, Slots
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from keelfs.fuseclient.takeover.slots import Record, Slots
 
 #: The request on whose behalf the code runs. Its tasks inherit the value.
 CURRENT: Final = ContextVar("request", default=0)

@@ -14,6 +14,8 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from keelfs.base.errors import ClientError, FsError
@@ -22,27 +24,23 @@ from keelfs.base.log import get_logger
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.tls import Access
+from keelfs.client.statistics.meter import RequestMeter
+from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.takeover.client import WorkerSession
-from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.journal import open_journal
 from keelfs.fuseclient.takeover.recovery import recover
 from keelfs.fuseclient.takeover.worker_lock import lock_for_life
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-    from pathlib import Path
-
     from keelfs.client.data.data_path import StoreDataPath
     from keelfs.client.filesystem import FileSystem
-    from keelfs.client.session.tls import Access
-    from keelfs.client.statistics.meter import RequestMeter
-    from keelfs.client.volume_url import VolumeUrl
-    from keelfs.fuseclient.kernel.negotiation import DriverOptions
-    from keelfs.fuseclient.takeover.connection import Saved
-    from keelfs.protos import meta_pb2 as pb
 
 LEAVE_SIGNAL: Final = signal.SIGUSR1
 #: How long a leaving worker stores data while it still serves, and how long afterwards.

@@ -13,19 +13,15 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.takeover import records
-from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
+from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, Requests
+from keelfs.fuseclient.takeover.slots import Record, Slots
 from keelfs.objects import cipher
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable
-
-    from keelfs.fuseclient.takeover.requests import Requests
-    from keelfs.fuseclient.takeover.slots import Record, Slots
 
 BYTES_MAX: Final = 128 << 20
 _EXTRA_BYTES: Final = 512  # of a record: its slot's header and waste, and the objects here

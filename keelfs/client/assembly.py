@@ -10,8 +10,11 @@ Call the public functions in their order here. `stack` shuts the parts down in t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.clock import LoopClock
@@ -23,43 +26,40 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
-from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.client.data.keyring import Keyring, unlocked_keyring
 from keelfs.client.data.owner_watch import watch_owner
 from keelfs.client.data.volume_store import VolumeStore
+from keelfs.client.data.writer import WriteLog
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.shelter import Shelter
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.group.settings import GroupSettings
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.certificate_watch import CertificateWatch
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access
 from keelfs.client.squash import Squash
+from keelfs.client.volume_url import VolumeUrl
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
-from keelfs.objects.object_store import NoCredentials, ObjectDenied, store_errors
-from keelfs.objects.ownership import NotOwner, OwnerId
+from keelfs.objects.object_store import NoCredentials
+from keelfs.objects.object_store import ObjectDenied
+from keelfs.objects.object_store import store_errors
+from keelfs.objects.ownership import NotOwner
+from keelfs.objects.ownership import OwnerId
+from keelfs.objects.codec import Codec
+from keelfs.objects.key_source import KeySource
+from keelfs.objects.object_store import ObjectStore
 from keelfs.objects.stores import is_local
-from keelfs.objects.volume_settings import Durability
+from keelfs.objects.volume_settings import Durability, VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    import contextlib
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from keelfs.client.data.keyring import Keyring
-    from keelfs.client.data.writer import WriteLog
-    from keelfs.client.filesystem import FileSystem
     from keelfs.client.group.cache_group import CacheGroup
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.client.session.meta_client import MetaClient
-    from keelfs.client.volume_url import VolumeUrl
-    from keelfs.objects.codec import Codec
-    from keelfs.objects.key_source import KeySource
-    from keelfs.objects.object_store import ObjectStore
-    from keelfs.objects.volume_settings import VolumeSettings
 
 #: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
 CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}

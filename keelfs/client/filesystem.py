@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import time
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -21,6 +22,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.dir_cache import HUGE
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
+from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.file_io import FileIo
@@ -30,16 +32,13 @@ from keelfs.client.files.locks import Locks
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace
 from keelfs.client.files.open_cache import HOLD_AFTER_S
+from keelfs.client.files.quota_reservation import QuotaReservation
+from keelfs.client.operations import KernelCache
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, RECONNECTED
+from keelfs.client.session.terms import Terms
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.data.data_api import DataPath
-    from keelfs.client.files.quota_reservation import QuotaReservation
-    from keelfs.client.operations import KernelCache
     from keelfs.client.session.meta_api import MetaApi
-    from keelfs.client.session.terms import Terms
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,12 +11,10 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
+from collections.abc import Awaitable, Sequence
+from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
-
-    from keelfs.client.attr import Attr
+from keelfs.client.attr import Attr
 
 T = TypeVar("T")
 Answer = "Awaitable[T] | T"  # for documentation only; annotations spell it out

@@ -8,21 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.memory import BlockRef
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 from keelfs.objects.volume_settings import DataAccess
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import READ_BYTES_MAX, REQUESTS_MAX, URL_LIFE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.client.blocks.memory import BlockRef
     from keelfs.client.session.meta_client import MetaClient
 
 #: A read or upload fails when it has needed new URLs this many times in a row.

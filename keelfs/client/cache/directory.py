@@ -16,18 +16,15 @@ so that an older answer cannot restore or remove them.
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from keelfs.base.errors import FsError
 from keelfs.client.cache.name_filter import NameFilter
 from keelfs.client.cache.staleness import Overtakes
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from keelfs.base.errors import FsError
-    from keelfs.client.operations import DirItem
+from keelfs.client.operations import DirItem
 
 END: Final = 1 << 64
 _ABSENT_MAX: Final = 1024

@@ -18,31 +18,37 @@ import asyncio
 import contextlib
 import errno
 from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Executor
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import RENEWALS_MAX, Place, UrlSource
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, Trailer
 from keelfs.objects.durations import Waits
-from keelfs.objects.object_store import InPlaceReads, NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies, UrlNeeded
+from keelfs.objects.object_store import (
+    InPlaceReads,
+    NowaitReads,
+    ObjectMissing,
+    ObjectStore,
+    ObjectStoreError,
+    SecondCopies,
+    UrlNeeded,
+)
+from keelfs.objects.slices import Extent
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-    from concurrent.futures import Executor
-
-    from keelfs.base.clock import Clock
     from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.memory import BlockMemory, BlockRef
-    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.group.cache_group import CacheGroup
-    from keelfs.objects.object_store import ObjectStore
-    from keelfs.objects.slices import Extent
 
     Buffer = bytes | bytearray | memoryview
 

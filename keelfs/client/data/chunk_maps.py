@@ -6,15 +6,12 @@ runs also calls `drop` in the same step, and answers to earlier requests are dis
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
+from keelfs.client.attr import Attr
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.client.attr import Attr
-    from keelfs.client.session.slice_service import MetaSliceService
 
 CHUNKS_MAX: Final = 64  # of one request
 _CHUNKS_AT_ONCE: Final = 8

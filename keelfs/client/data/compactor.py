@@ -10,26 +10,22 @@ Besides the caches, one block is in memory at a time. `pace` is awaited after ea
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place
 from keelfs.client.data import compaction
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.compaction import Plan, Worth
+from keelfs.client.data.uploader import Uploader
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import block_ranges
 from keelfs.objects.object_store import ObjectMissing
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
-
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.block_source import BlockSource
-    from keelfs.client.data.compaction import Plan, Worth
-    from keelfs.client.data.uploader import Uploader
-    from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.objects.slices import ChunkMap
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
 
 _TRIES: Final = 5
 _EXTENTS_MIN: Final = 16

@@ -7,15 +7,15 @@ meantime. Reads, writes and flushes may otherwise overlap.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+from keelfs.client.operations import Buffer
+from keelfs.objects.slices import ChunkMap
 
+if TYPE_CHECKING:
     from keelfs.client.attr import Attr
     from keelfs.client.data.draft import Piece
-    from keelfs.client.operations import Buffer
-    from keelfs.objects.slices import ChunkMap
 
 
 class FileData(Protocol):

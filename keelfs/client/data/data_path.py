@@ -9,36 +9,32 @@ from __future__ import annotations
 
 import asyncio
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, Protocol
 
-from keelfs.base.clock import LoopClock
+from keelfs.base.clock import Clock, LoopClock, Timer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.blocks.memory import BlockMemory, WriteBudget
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.memory import BlockMemory, BlockRef, WriteBudget
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.background_compaction import BackgroundCompaction
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.compactor import Compactor
 from keelfs.client.data.file_data import FileHooks, StoredFile
 from keelfs.client.data.uploader import Uploader
+from keelfs.client.data.writer import WriteLog
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.block import checksums_are_fast
 from keelfs.objects.durations import Waits
+from keelfs.objects.object_store import ObjectStore
+from keelfs.objects.slices import NewSlice
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-    from concurrent.futures import Executor
-
-    from keelfs.base.clock import Clock, Timer
-    from keelfs.client.attr import Attr
     from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.blocks.url_source import UrlSource
-    from keelfs.client.data.writer import WriteLog
     from keelfs.client.group.cache_group import CacheGroup
-    from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.objects.object_store import ObjectStore
-    from keelfs.objects.slices import NewSlice
 
 _TICK_S: Final = 1.0
 _RETRY_S: Final = 30.0

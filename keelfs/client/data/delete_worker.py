@@ -11,26 +11,23 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
-from keelfs.base.clock import LoopClock
+from keelfs.base.clock import Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects import ownership
-from keelfs.objects.layout import object_keys
-from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.layout import ObjectNames, object_keys
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError
+from keelfs.objects.ownership import Holder
 from keelfs.objects.slices import CHUNK_BYTES
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from keelfs.base.clock import Clock
     from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.layout import ObjectNames
-    from keelfs.objects.object_store import ObjectStore
     from keelfs.objects.ownership import OwnerId
 
 POLL_S: Final = 30.0

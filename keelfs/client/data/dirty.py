@@ -26,15 +26,12 @@ Blocks to be uploaded are added to `ready`, with their carrier: the extent, or i
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, Pack, pack_groups
 from keelfs.objects.slices import CHUNK_BYTES, INLINE_REACH
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 _pos: Final = attrgetter("pos")
 _BEHIND_EXTENTS_MAX: Final = 64

@@ -13,14 +13,12 @@ Rules
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Iterable, Iterator
-
-    from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError
 
 #: Less than the limit of one commit.
 PACK_EXTENTS_MAX: Final = 900

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_left, bisect_right
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from keelfs.base.errors import FsError
+from keelfs.client.attr import Attr
 from keelfs.objects.object_store import ObjectStoreError
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-
-    from keelfs.client.attr import Attr
 
 
 class Piece(NamedTuple):

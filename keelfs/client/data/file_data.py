@@ -12,30 +12,24 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_bytes_of
+from keelfs.client.blocks.memory import BlockRef, WriteBudget
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.draft import Piece
 from keelfs.client.data.reader import Reader
-from keelfs.client.data.writer import Writer, WriterHooks
+from keelfs.client.data.uploader import Uploader
+from keelfs.client.data.writer import WriteLog, Writer, WriterHooks
+from keelfs.client.operations import Buffer
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import chunk_ranges, extent_ranges
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from keelfs.client.blocks.memory import BlockRef, WriteBudget
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.block_source import BlockSource
-    from keelfs.client.data.uploader import Uploader
-    from keelfs.client.data.writer import WriteLog
-    from keelfs.client.operations import Buffer
-    from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.objects.slices import NewSlice
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, NewSlice
 
 FILE_SIZE_MAX = 2**57
 _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES

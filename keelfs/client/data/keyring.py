@@ -11,22 +11,20 @@ import errno
 import math
 import threading
 import time
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.session.attachment import Attachment
+from keelfs.objects.block import BlockId
 from keelfs.objects.codec import Codec
 from keelfs.objects.encryption import Encryption
-from keelfs.objects.key_source import KeyUnusable
+from keelfs.objects.key_source import KeySource, KeyUnusable
+from keelfs.objects.volume_settings import VolumeSettings
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.block import BlockId
-    from keelfs.objects.key_source import KeySource
-    from keelfs.objects.volume_settings import VolumeSettings
 
 _RETRY_S: Final = 1.0
 

@@ -9,19 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
+from keelfs.client.data.volume_store import VolumeStore
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.volume_settings import DataAccess
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from keelfs.client.data.volume_store import VolumeStore
-    from keelfs.client.session.meta_client import MetaClient
 
 INTERVAL_S: Final = 15.0
 #: A report is repeated this often, because a new leader does not know it.

@@ -7,16 +7,14 @@ tried last for a while, and an object is missing only if all stores say so.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectMissing, ObjectStoreError, UrlNeeded
+from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectInfo, ObjectMissing, ObjectStoreError, UrlNeeded
 from keelfs.objects.url_client import UrlClient
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
     from keelfs.client.blocks.url_source import Urls, UrlSource
-    from keelfs.objects.object_store import ObjectInfo
 
 _AVOID_S: Final = 10.0
 

@@ -14,30 +14,25 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place
-from keelfs.client.data.readahead import ReadAhead
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.chunk_maps import ChunkMaps
+from keelfs.client.data.dirty import DirtyFile
+from keelfs.client.data.dirty_extent import DirtyExtent
+from keelfs.client.data.readahead import ReadAhead, Stream
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from keelfs.objects.object_store import ObjectMissing
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.block_source import BlockSource
-    from keelfs.client.data.chunk_maps import ChunkMaps
-    from keelfs.client.data.dirty import DirtyFile
-    from keelfs.client.data.dirty_extent import DirtyExtent
-    from keelfs.client.data.readahead import Stream
-    from keelfs.objects.slices import Extent
-
-    Buffer = bytes | bytearray | memoryview
+Buffer = bytes | bytearray | memoryview
 
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.

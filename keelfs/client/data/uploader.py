@@ -8,29 +8,26 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Any, Final
 
+from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
-from keelfs.objects.block import BlockId, prove
+from keelfs.objects.block import BlockId, Buffer, Proof, prove
 from keelfs.objects.durations import Waits
 from keelfs.objects.layout import object_key, object_keys
-from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectStoreError, ObjectStoreFull, UrlNeeded
+from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectStore, ObjectStoreError, ObjectStoreFull, UrlNeeded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-    from concurrent.futures import Executor
-
-    from keelfs.base.clock import Clock
     from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.settings import DataSettings
     from keelfs.client.group.cache_group import CacheGroup
-    from keelfs.objects.block import Buffer, Proof
-    from keelfs.objects.object_store import ObjectStore
 
 _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
     ObjectStoreFull: errno.ENOSPC,

@@ -11,27 +11,24 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.log import get_logger
+from keelfs.client.blocks.url_source import UrlSource
 from keelfs.objects import block
 from keelfs.objects.block import REFERENCE_BYTES
 from keelfs.objects.foreign import reference
+from keelfs.objects.foreign.reference import Reference
 from keelfs.objects.foreign.sources import Sources
 from keelfs.objects.layout import payload_bytes
-from keelfs.objects.object_store import NowaitReads, ObjectMissing, ObjectStoreError, SecondCopies
+from keelfs.objects.object_store import NowaitReads, ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, SecondCopies
 from keelfs.objects.stores import open_volume
-from keelfs.objects.volume_settings import DataAccess
+from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from keelfs.client.blocks.url_source import UrlSource
     from keelfs.objects.durations import StoreMeter
-    from keelfs.objects.foreign.reference import Reference
-    from keelfs.objects.object_store import ObjectInfo, ObjectStore
-    from keelfs.objects.volume_settings import VolumeSettings
 
 T = TypeVar("T")
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -29,20 +30,18 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from keelfs.base import eager
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.memory import WriteBudget
 from keelfs.client.data.dirty import DirtyFile
+from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.block import DIGEST_BYTES
 from keelfs.objects.layout import chunk_ranges
 from keelfs.objects.slices import CHUNK_BYTES, NewSlice
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-
-    from keelfs.client.attr import Attr
-    from keelfs.client.blocks.memory import WriteBudget
     from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
     from keelfs.client.data.uploader import Uploader
-    from keelfs.client.session.slice_service import MetaSliceService
 
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation

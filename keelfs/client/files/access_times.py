@@ -12,15 +12,13 @@ kernel has kept its pages. A program that opens such a file without reading it c
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import NS, Attr, inode_flags_of, times_of, with_atime
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import NOATIME_FL
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from keelfs.client.files.metadata_cache import MetadataCache
 
 RELATIME: Final = "relatime"
 STRICTATIME: Final = "strictatime"

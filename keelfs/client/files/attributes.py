@@ -11,12 +11,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Final, Protocol, TypeVar
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
+from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.idle_changes import IdleChanges
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
+from keelfs.client.files.open_files import OpenFile
 from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable
 from keelfs.client.operations import (
     FATTR_CTIME,
@@ -27,19 +32,12 @@ from keelfs.client.operations import (
     FATTR_SIZE,
     FIXED_FL,
     KNOWN_FL,
+    Caller,
+    Changes,
     StatFs,
 )
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from keelfs.client.files.file_io import FileIo
-    from keelfs.client.files.idle_changes import IdleChanges
-    from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.files.open_files import OpenFile
-    from keelfs.client.operations import Caller, Changes
 
 T = TypeVar("T")
 

@@ -23,29 +23,34 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
 from keelfs.client.data.writer import RELIEFS_MAX
-from keelfs.client.files.namespace import cred_of
+from keelfs.client.files.access_times import AccessTimes
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
-from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
+from keelfs.client.operations import (
+    FATTR_KILL_SUIDGID,
+    FATTR_SIZE,
+    IMMUTABLE_FL,
+    OPEN_KILL_PRIV,
+    SYNC_FL,
+    Buffer,
+    Caller,
+    Opened,
+)
+from keelfs.client.session.terms import Terms
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from keelfs.client.files.access_times import AccessTimes
-    from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.files.namespace import Namespace
     from keelfs.client.files.shelter import Shelter
-    from keelfs.client.operations import Buffer
-    from keelfs.client.session.terms import Terms
 
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC

@@ -12,15 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, with_ctime
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import FATTR_CTIME, FATTR_GID, FATTR_KILL_SUIDGID, FATTR_MODE, FATTR_UID, FIXED_FL
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from keelfs.client.files.metadata_cache import MetadataCache
 
 DELAY_S: Final = 0.01
 UNTOLD_MAX: Final = 1000  # with this many unanswered, further changes wait for the server

@@ -11,22 +11,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of
-from keelfs.client.cache.directory import END
+from keelfs.client.cache.directory import END, Directory
+from keelfs.client.files.access_times import AccessTimes
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle
-from keelfs.client.operations import DirItem, Opened
+from keelfs.client.operations import Caller, DirItem, Opened
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.cache.directory import Directory
-    from keelfs.client.files.access_times import AccessTimes
-    from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.operations import Caller
 
 PAGE_ENTRIES: Final = 1000
 MISSES: Final = 3

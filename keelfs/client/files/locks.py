@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -30,8 +31,6 @@ from keelfs.client.operations import LockRange
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection
-
     from keelfs.client.files.file_io import FileIo
     from keelfs.client.files.metadata_cache import MetadataCache
 

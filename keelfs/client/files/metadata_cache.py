@@ -7,6 +7,7 @@ consistent with each other and invalidates those of the kernel. It sends no requ
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
@@ -19,20 +20,17 @@ from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
 from keelfs.client.cache.xattr_cache import AbsentXattrs
+from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
-from keelfs.client.files.open_files import Handles
+from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.second_look import SecondLooks
+from keelfs.client.operations import KernelCache
+from keelfs.objects.slices import ChunkMap
+from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.data.data_api import DataPath
-    from keelfs.client.files.open_files import OpenFile
-    from keelfs.client.operations import KernelCache
     from keelfs.client.session.meta_api import MetaApi
-    from keelfs.objects.slices import ChunkMap
-    from keelfs.protos import meta_pb2 as pb
 
 _SOON_S: Final = 2.0
 _AWAY_S: Final = 5.0

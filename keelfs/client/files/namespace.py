@@ -11,21 +11,17 @@ import contextlib
 import errno
 import secrets
 import stat
+from collections.abc import Awaitable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, type_of
-from keelfs.client.operations import DirItem
+from keelfs.client.cache.directory import Directory
+from keelfs.client.files.listings import Listings
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.operations import Caller, DirItem
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from keelfs.client.cache.directory import Directory
-    from keelfs.client.files.listings import Listings
-    from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.operations import Caller
 
 NAME_MAX: Final = 255
 RENAME_NOREPLACE: Final = 1

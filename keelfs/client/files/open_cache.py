@@ -7,15 +7,12 @@ open only if it lasts. So a program that reads millions of small files again sen
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
 
 from keelfs.base.bounded import Recent
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.client.files.open_files import OpenFile
-    from keelfs.objects.slices import ChunkMap
+from keelfs.client.files.open_files import OpenFile
+from keelfs.objects.slices import ChunkMap
 
 #: An open that lasts this long is reported.
 HOLD_AFTER_S: Final = 0.01

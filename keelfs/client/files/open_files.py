@@ -14,15 +14,13 @@ import asyncio
 import os
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, size_of, with_local_writes
+from keelfs.client.cache.directory import Directory
+from keelfs.client.data.data_api import DataPath, FileData
 from keelfs.client.operations import FIXED_FL
-
-if TYPE_CHECKING:
-    from keelfs.client.cache.directory import Directory
-    from keelfs.client.data.data_api import DataPath, FileData
-    from keelfs.objects.slices import ChunkMap
+from keelfs.objects.slices import ChunkMap
 
 _ACCMODE: Final = 3
 _FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16))  # flags of open(2), and their bits

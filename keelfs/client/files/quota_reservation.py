@@ -16,22 +16,20 @@ Rules
 from __future__ import annotations
 
 import errno
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.base.clock import LoopClock
+from keelfs.base.clock import Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
+from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.events import EXPIRED
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.base.clock import Clock
-    from keelfs.client.files.open_files import OpenFile
     from keelfs.client.session.meta_api import MetaApi
 
     Place = tuple[int, int, int]

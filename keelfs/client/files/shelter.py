@@ -15,6 +15,7 @@ import secrets
 import stat
 import tempfile
 from collections import deque
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -24,18 +25,16 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import NS, Attr
 from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.files.open_files import OpenFile
 from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_SIZE
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import chunk_maps
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from keelfs.client.cache.dir_cache import DirCache
     from keelfs.client.data.data_path import StoreDataPath
-    from keelfs.client.files.open_files import OpenFile
-    from keelfs.client.session.meta_client import MetaClient
 
 #: A directory, and a name in it.
 Name = tuple[int, bytes]

@@ -9,35 +9,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group import protocol
-from keelfs.client.group.channel import MemberUnfit, in_thread
-from keelfs.client.group.protocol import NO, SMALL_BYTES, WAIT, YES, Kind, Op, data_frame
-from keelfs.client.group.relay import Transfer, Wave
+from keelfs.client.group.channel import Channel, MemberUnfit, in_thread
+from keelfs.client.group.holdings import Holdings
+from keelfs.client.group.protocol import NO, SMALL_BYTES, WAIT, YES, Kind, Op, Request, data_frame
+from keelfs.client.group.relay import Lingering, Transfer, Wave
+from keelfs.client.group.rights import Rights
+from keelfs.client.group.settings import GroupSettings
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt
+from keelfs.objects.block import BlockCorrupt, Buffer
 from keelfs.objects.layout import ORIGIN_SHIFT
 from keelfs.objects.local_dir import pread_nowait
 from keelfs.objects.slices import CHUNK_BYTES
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.group.channel import Channel
-    from keelfs.client.group.holdings import Holdings
-    from keelfs.client.group.protocol import Request
-    from keelfs.client.group.relay import Lingering
-    from keelfs.client.group.rights import Rights
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.objects.block import Buffer
-
-    #: Takes an offset and a length, like ObjectStore.get.
-    Get = Callable[[int, int], Buffer]
+#: Takes an offset and a length, like ObjectStore.get.
+Get = Callable[[int, int], Buffer]
 
 _DISK_THREADS: Final = 16
 _SENDING_BYTES_MAX: Final = 256 << 20  # in memory; members that do not read their answers would take all of it

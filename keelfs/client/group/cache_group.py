@@ -13,12 +13,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.tasks import BackgroundTasks, cancel_all
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import Place, UrlSource
 from keelfs.client.group.answers import Answers, getter, parts_for
 from keelfs.client.group.channel import MemberUnfit
 from keelfs.client.group.digests import NO_DIGEST, Digests
@@ -26,25 +31,15 @@ from keelfs.client.group.holdings import Holdings
 from keelfs.client.group.listener import Listener, open_port
 from keelfs.client.group.membership import Membership
 from keelfs.client.group.peers import Peers
-from keelfs.client.group.placement import RANKS
+from keelfs.client.group.placement import RANKS, Member
 from keelfs.client.group.protocol import SMALL_BYTES, Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.client.group.rights import Rights
+from keelfs.client.group.settings import GroupSettings
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.blocks.url_source import Place, UrlSource
-    from keelfs.client.group.placement import Member
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.block import Buffer, Trailer
-    from keelfs.objects.object_store import ObjectStore
+from keelfs.objects.block import BlockCorrupt, Buffer, Trailer
+from keelfs.objects.object_store import ObjectStore
 
 _JOIN_S: Final = 3.0
 _LISTEN_AGAIN_S: Final = 1.0

@@ -10,15 +10,12 @@ import contextlib
 import math
 import os
 import socket
-from typing import TYPE_CHECKING, Self, TypeVar
+from collections.abc import Callable
+from concurrent.futures import Executor
+from typing import Self, TypeVar
 
 from keelfs.base.errors import ClientError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from concurrent.futures import Executor
-
-    from keelfs.objects.block import Buffer
+from keelfs.objects.block import Buffer
 
 T = TypeVar("T")
 

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
+from keelfs.client.group.settings import GroupSettings
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.block import DIGEST_BYTES
 from keelfs.objects.slices import CHUNK_BYTES
-
-if TYPE_CHECKING:
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.url_source import Place
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.client.session.meta_client import MetaClient
 
 _KNOWN_BYTES_MAX: Final = 32 << 20  # for some 3 TiB of large files
 _ENTRY_BYTES: Final = 128

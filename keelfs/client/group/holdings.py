@@ -13,29 +13,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.blocks.block_cache import UNVERIFIED
+from keelfs.client.blocks.block_cache import UNVERIFIED, BlockCache
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import Place, UrlSource
+from keelfs.client.group.membership import Membership
+from keelfs.client.group.peers import Peers
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt
-from keelfs.objects.object_store import ObjectStoreError, SecondCopies, UrlNeeded
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.blocks.url_source import Place, UrlSource
-    from keelfs.client.group.membership import Membership
-    from keelfs.client.group.peers import Peers
-    from keelfs.objects.block import Buffer
-    from keelfs.objects.object_store import ObjectStore
+from keelfs.objects.block import BlockCorrupt, Buffer
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, SecondCopies, UrlNeeded
 
 _LOADS_MAX: Final = 4096  # including those that wait for their turn
 _FETCHING_BYTES_MAX: Final = 256 << 20

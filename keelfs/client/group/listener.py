@@ -11,21 +11,18 @@ import ipaddress
 import math
 import resource
 import socket
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.group import protocol
+from keelfs.client.group.answers import Answers
 from keelfs.client.group.channel import Channel, MemberFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from keelfs.client.group.answers import Answers
-    from keelfs.client.group.membership import Membership
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.client.volume_url import Address
+from keelfs.client.group.membership import Membership
+from keelfs.client.group.settings import GroupSettings
+from keelfs.client.volume_url import Address
 
 _STRANGERS_MAX: Final = 1024
 _CONNECTIONS_MAX: Final = 8192

@@ -9,19 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.group.placement import Member, Placement
+from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.events import RECONNECTED
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.client.session.meta_client import MetaClient
 
 _RETRY_S: Final = 10.0
 

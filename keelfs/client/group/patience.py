@@ -14,16 +14,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from keelfs.base.bounded import BoundedMap
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.group.placement import Member
-    from keelfs.client.group.settings import GroupSettings
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.group.placement import Member
+from keelfs.client.group.settings import GroupSettings
 
 _SUSPECTS_MAX: Final = 4096
 

@@ -7,8 +7,9 @@ it is dead or frozen. The pause doubles with each failure. It is long for a slow
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
@@ -16,17 +17,13 @@ from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
+from keelfs.client.group.membership import Membership
 from keelfs.client.group.patience import Patience
+from keelfs.client.group.placement import Member
 from keelfs.client.group.protocol import Op, Request
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from keelfs.client.group.membership import Membership
-    from keelfs.client.group.placement import Member
-    from keelfs.client.group.relay import Transfer
-    from keelfs.client.group.settings import GroupSettings
-    from keelfs.objects.block import Buffer
+from keelfs.client.group.relay import Transfer
+from keelfs.client.group.settings import GroupSettings
+from keelfs.objects.block import Buffer
 
 PAUSE_S: Final = 1.0
 UNFIT_PAUSE_S: Final = 30.0

@@ -6,13 +6,11 @@ leaves takes or gives up only its own share. Blocks are hashed to slots first, s
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import log
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.memory import BlockRef
 
 #: The owner, and the members that stand in for it.
 RANKS: Final = 3

@@ -9,19 +9,16 @@ import enum
 import hmac
 import secrets
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import Place
-from keelfs.client.group.channel import MemberFailed, MemberUnfit
+from keelfs.client.group.channel import Channel, MemberFailed, MemberUnfit
+from keelfs.client.group.membership import Membership
+from keelfs.client.group.placement import Member
+from keelfs.client.group.relay import Transfer
 from keelfs.objects import block
 from keelfs.protos.group_limits import KEY_BYTES
-
-if TYPE_CHECKING:
-    from keelfs.client.group.channel import Channel
-    from keelfs.client.group.membership import Membership
-    from keelfs.client.group.placement import Member
-    from keelfs.client.group.relay import Transfer
 
 MAGIC: Final = b"KEELGRP2"
 #: Objects up to this size are not worth a relay, a thread or sendfile.

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
-if TYPE_CHECKING:
-    from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.memory import BlockRef
 
 FANOUT: Final = 4
 #: How long, and within how much memory, a member keeps blocks for those that ask a moment later.

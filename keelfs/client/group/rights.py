@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import REQUESTS_MAX, URL_LIFE_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.url_source import Place
-    from keelfs.client.session.meta_client import MetaClient
 
 _KNOWN_MAX: Final = 1 << 16
 

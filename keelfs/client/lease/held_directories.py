@@ -8,8 +8,8 @@ When an inode leaves the local state, the service answers for it again. Two thin
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -23,10 +23,7 @@ from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    _Answer = asyncio.Future[pb.Response]
+_Answer = asyncio.Future[pb.Response]
 
 _log = get_logger(__name__)
 

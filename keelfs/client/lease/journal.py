@@ -16,25 +16,22 @@ import asyncio
 import errno
 from bisect import insort
 from collections import deque
+from collections.abc import Awaitable, Callable
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
+from keelfs.client.files.shelter import Shelter
 from keelfs.client.lease.link import Link
+from keelfs.client.lease.packer import FilePack, Packer
 from keelfs.client.lease.replay import Made, Replay
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
+from keelfs.protos import meta_pb2 as pb
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.client.files.shelter import Shelter
-    from keelfs.client.lease.packer import FilePack, Packer
-    from keelfs.protos import meta_pb2 as pb
-
-    _Answer = asyncio.Future[pb.Response]
+_Answer = asyncio.Future[pb.Response]
 
 #: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
 CHANGES_MAX: Final = 2048

@@ -13,14 +13,16 @@ applied. So they are newer than everything before, and older than their own copi
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 from keelfs.client.lease.local_store import LocalStore
 from keelfs.core import codec, entry, keys
 from keelfs.core.context import Context, load_known
+from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import LEASED_LEVELS, Settings
+from keelfs.core.model import LEASED_LEVELS, Inode, Settings
 from keelfs.core.ops import (
     commit_slices,
     copy_range,
@@ -37,15 +39,9 @@ from keelfs.core.ops import (
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.space.budgets import Stage
 from keelfs.core.tree import directory, inode_removal
+from keelfs.core.txn import WriteTxn
+from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from keelfs.core.entry import Op, Result
-    from keelfs.core.model import Inode
-    from keelfs.core.txn import WriteTxn
-    from keelfs.protos import meta_pb2 as pb
 
 #: Bounds on memory. An inode takes about 1 KiB.
 DIRECTORIES_MAX: Final = 20_000

@@ -14,23 +14,20 @@ after a takeover. Only the pack has the plain data, in memory.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from keelfs.base.clock import Clock, Timer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.uploader import Uploader
+from keelfs.client.session.id_ranges import IdRanges
 from keelfs.core.model import SPILL_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.base.clock import Clock, Timer
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.uploader import Uploader
-    from keelfs.client.session.id_ranges import IdRanges
-    from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import meta_pb2 as pb
 
 #: How long a pack accepts more files.
 OPEN_S: Final = 0.5

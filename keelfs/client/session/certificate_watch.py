@@ -15,15 +15,12 @@ import base64
 import json
 import random
 import time
-from typing import TYPE_CHECKING
 
 from keelfs.base.log import get_logger
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.tls import TlsContext
+from keelfs.client.session.token_source import TokenSource
 from keelfs.tls.certificate_expiry import Reminder
-
-if TYPE_CHECKING:
-    from keelfs.client.session.meta_client import MetaClient
-    from keelfs.client.session.tls import TlsContext
-    from keelfs.client.session.token_source import TokenSource
 
 _log = get_logger(__name__)
 

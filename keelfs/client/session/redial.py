@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from keelfs.base.retry import RetryPolicy
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from keelfs.client.volume_url import Address
+from keelfs.client.volume_url import Address
 
 GROWTH: Final = 1.25  # so a client notices the end of an outage within a quarter of its duration
 AFTER_LOSS: Final = RetryPolicy(0.05, 1.0, growth=GROWTH, jitter=0.5, immediate=1)

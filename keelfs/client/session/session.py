@@ -16,17 +16,14 @@ import errno
 import secrets
 import struct
 from collections import deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from keelfs.protos.latency import Durations
+from keelfs.protos.latency import Durations
 
 SECRET_BYTES: Final = 32
 _REQUESTS: Final = 0x12  # field 2, length-delimited

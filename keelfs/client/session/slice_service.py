@@ -7,22 +7,18 @@ of one slice are never split between two requests.
 
 from __future__ import annotations
 
+import asyncio
 import errno
+from collections.abc import Awaitable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr
-from keelfs.objects.slices import ZEROS, ChunkMap, Extent
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.objects.slices import ZEROS, ChunkMap, Extent, NewSlice
 from keelfs.protos import meta_pb2 as pb
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Iterator, Sequence
-
-    from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.slices import NewSlice
 
 #: Below docs/internals/client-protocol.md's limits for one request.
 COMMIT_SLICES_MAX: Final = 1024

@@ -10,7 +10,7 @@ import errno
 import json
 import os
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import ClientError, Refusal
 from keelfs.client.operations import (
@@ -22,9 +22,7 @@ from keelfs.client.operations import (
     FATTR_MTIME_NOW,
     FATTR_SIZE,
 )
-
-if TYPE_CHECKING:
-    from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import meta_pb2 as pb
 
 #: Requests that need a read-write grant.
 REWRITING: Final = frozenset(

@@ -13,15 +13,13 @@ import datetime
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-
-if TYPE_CHECKING:
-    from keelfs.client.session.token_source import TokenSource
-    from keelfs.client.volume_url import Address
+from keelfs.client.session.token_source import TokenSource
+from keelfs.client.volume_url import Address
 
 log = get_logger(__name__)
 

@@ -11,17 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any, Final
 
 from keelfs.base.local_socket import listening
 from keelfs.base.log import get_logger
 from keelfs.client.statistics.operation_log import Batch, Filter, OperationLog
-
-if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
-
-    from keelfs.client.statistics.reports import Statistics
+from keelfs.client.statistics.reports import Statistics
 
 CLIENTS_MAX: Final = 16
 UNSENT_BYTES_MAX: Final = 1 << 20  # beyond it, a reader that follows misses requests

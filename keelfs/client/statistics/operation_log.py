@@ -8,15 +8,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, WAITING
+from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, WAITING, Sample
 from keelfs.client.statistics.paths import Paths
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-
-    from keelfs.client.statistics.meter import Sample
     from keelfs.client.statistics.reports import Statistics
 
 HANGING_S: Final = 1.0  # a request without an answer is shown after so long

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Iterable
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import Recent
+from keelfs.client.statistics.meter import Sample
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
     from keelfs.client.cache.dir_cache import DirCache
-    from keelfs.client.statistics.meter import Sample
 
 _NAMES_MAX: Final = 100_000
 _DEPTH_MAX: Final = 256  # names from different times can form a cycle

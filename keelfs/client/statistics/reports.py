@@ -6,26 +6,21 @@ import os
 import random
 import socket
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from keelfs.base.clock import LoopClock
+from keelfs.base.clock import Clock, LoopClock, Timer
+from keelfs.client.cache.dir_cache import DirCache
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.files.shelter import Shelter
 from keelfs.client.lease.router import Router
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.statistics.meter import RequestMeter
-from keelfs.objects.durations import message
+from keelfs.objects.durations import StoreMeter, message
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.latency import Durations
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from keelfs.base.clock import Clock, Timer
-    from keelfs.client.cache.dir_cache import DirCache
-    from keelfs.client.data.data_path import StoreDataPath
-    from keelfs.client.files.shelter import Shelter
-    from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.durations import StoreMeter
-    from keelfs.protos.report_pb2 import MountReport
+from keelfs.protos.report_pb2 import MountReport
 
 INTERVAL_S: Final = 5.0
 _JITTER: Final = 0.1  # mounts that attach together, as after a failover, drift apart

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place
+from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import HOLE
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import block_ranges, extent_ranges
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS
-
-if TYPE_CHECKING:
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.block_source import BlockSource
-    from keelfs.client.files.metadata_cache import MetadataCache
-    from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.objects.slices import ChunkMap
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap
 
 
 class Block(NamedTuple):

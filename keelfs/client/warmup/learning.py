@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from keelfs.base.clock import Clock
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.file_data import StoredFile
+from keelfs.client.session.meta_api import MetaApi
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.client.warmup.loaders import Loader
 from keelfs.client.warmup.models import ModelPrefetch
 from keelfs.client.warmup.samples import SAMPLE_BYTES_MAX, SamplePrefetch
-
-if TYPE_CHECKING:
-    from keelfs.base.clock import Clock
-    from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.file_data import StoredFile
-    from keelfs.client.session.meta_api import MetaApi
-    from keelfs.client.warmup.blocks import Blocks
-    from keelfs.client.warmup.loaders import Loader
 
 
 class Learning:

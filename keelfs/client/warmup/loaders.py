@@ -7,18 +7,18 @@ import asyncio
 import math
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.warmup.blocks import Block
 from keelfs.client.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
 
 if TYPE_CHECKING:
-    from keelfs.base.clock import Clock
-    from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.block_source import BlockSource
     from keelfs.client.group.cache_group import CacheGroup
-    from keelfs.client.warmup.blocks import Block
 
 #: Loads at a time: half of the threads that fetch, so that readers need not wait for a thread.
 _LOADS_MAX: Final = 16

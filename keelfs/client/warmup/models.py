@@ -11,18 +11,16 @@ import asyncio
 import contextlib
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.client.warmup.loaders import Loader
 from keelfs.client.warmup.pins import PINNED_SHARE
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES
-
-if TYPE_CHECKING:
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.warmup.blocks import Blocks
-    from keelfs.client.warmup.loaders import Loader
 
 #: How each format begins.
 FORMATS: Final = {

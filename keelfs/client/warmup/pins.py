@@ -13,15 +13,12 @@ import contextlib
 import os
 import re
 import threading
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
+from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.warmup.requests import TOO_MANY_PINS
 from keelfs.objects.layout import payload_bytes
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from keelfs.client.blocks.block_cache import BlockCache
 
 #: Of the cache's size. The rest stays for other data.
 PINNED_SHARE: Final = 0.9

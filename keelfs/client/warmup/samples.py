@@ -18,20 +18,18 @@ from array import array
 from bisect import bisect_right
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import cancel_all
 from keelfs.client.attr import parse, size_of
+from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.files.listings import page_request
-
-if TYPE_CHECKING:
-    from keelfs.base.clock import Clock
-    from keelfs.client.blocks.memory import BlockRef
-    from keelfs.client.session.meta_api import MetaApi
-    from keelfs.client.warmup.blocks import Blocks
-    from keelfs.client.warmup.loaders import Loader
+from keelfs.client.session.meta_api import MetaApi
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.client.warmup.loaders import Loader
 
 SAMPLE_BYTES_MAX: Final = 16 << 20
 #: Nothing is loaded before the mount has missed this many files without a pause, and two in the directory.

@@ -6,24 +6,21 @@ import asyncio
 import contextlib
 import errno
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from typing import Final
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
+from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.files.permission import is_lent_root
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import AttributeOperations, Caller
 from keelfs.client.warmup import requests
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.learning import Learning
 from keelfs.client.warmup.loaders import DiskLoader, GroupLoader
 from keelfs.client.warmup.requests import NO_CACHE, NO_GROUP, Action, Answer
 from keelfs.client.warmup.warmer import DiskWarmer, GroupWarmer
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from keelfs.client.data.data_path import StoreDataPath
-    from keelfs.client.filesystem import FileSystem
-    from keelfs.client.operations import AttributeOperations, Caller
 
 #: They take cache from other users, so only root and the mount's own user may ask for them.
 _PRIVILEGED: Final = frozenset((Action.PIN, Action.EVICT, Action.GROUP_EVICT))

@@ -6,21 +6,18 @@ import abc
 import asyncio
 import contextlib
 import errno
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
+from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.client.warmup.blocks import Block, Blocks
+from keelfs.client.warmup.loaders import DiskLoader, GroupLoader, Loader
 from keelfs.client.warmup.pins import FileChunk, Pins
 from keelfs.client.warmup.requests import PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from keelfs.base.clock import Clock
-    from keelfs.client.warmup.blocks import Block, Blocks
-    from keelfs.client.warmup.loaders import DiskLoader, GroupLoader, Loader
 
 _SWEEP_S: Final = 3600.0
 
