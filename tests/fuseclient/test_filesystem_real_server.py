@@ -66,7 +66,7 @@ async def test_what_one_mount_writes_the_other_reads(pair: tuple[FileSystem, Fil
         await close(one, attr.ino, opened.fh)
         found = await lookup(other, top, name)
         assert found.fields.size == size
-        theirs = await answer(other.open(found.ino, os.O_RDONLY, USER))
+        theirs = await answer(other.io.open(found.ino, os.O_RDONLY, USER))
         assert await read(other, found.ino, theirs.fh, 0, size + 10) == content
         await close(other, found.ino, theirs.fh)
     assert len(names(await walk(other, top))) == 7
@@ -80,7 +80,7 @@ async def test_times_size_and_mode_survive(pair: tuple[FileSystem, FileSystem]) 
     await close(one, attr.ino, opened.fh)
     found = (await lookup(other, one.root, b"f")).fields
     assert (found.size, found.mtime_s, found.mtime_nsec) == (5, 1234567890, 123456789)
-    await other.setattr(attr.ino, Changes(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
+    await other.attributes.setattr(attr.ino, Changes(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
 
     async def shrunk() -> bool:
         return (await answer(one.attributes.getattr(attr.ino, None))).fields.size == 3
@@ -93,7 +93,7 @@ async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSyst
     attr, opened = await one.io.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
     await write(one, attr.ino, opened.fh, 0, b"hello")
     await answer(one.fsync(attr.ino, opened.fh, False))
-    await other.unlink(one.root, b"f", USER)
+    await other.names.unlink(one.root, b"f", USER)
 
     async def gone() -> bool:
         return await lookup(one, one.root, b"f") is None
@@ -136,7 +136,7 @@ async def test_what_a_second_lookup_finds_can_be_opened_though_it_is_replaced(pa
     third = await _replace(one, b"third")
     await _replace(one, b"fourth")
     await until(lambda: _gone(other, third), "a file that was replaced later is removed")
-    opened = await answer(other.open(second, os.O_RDONLY, USER))
+    opened = await answer(other.io.open(second, os.O_RDONLY, USER))
     assert await read(other, second, opened.fh, 0, 10) == b"second"
     await close(other, second, opened.fh)
     await until(lambda: _gone(other, second), "the hold of the lookup ends")
@@ -147,7 +147,7 @@ async def test_a_removed_directory_lives_on_for_those_who_are_in_it(pair: tuple[
     for remover, stays in ((one, other), (other, other)):
         made = (await one.names.mkdir(one.root, b"d", 0o750, 0, USER)).ino
         assert (await lookup(stays, stays.root, b"d")).ino == made
-        await remover.rmdir(remover.root, b"d", USER)
+        await remover.names.rmdir(remover.root, b"d", USER)
 
         async def nameless(ino: int = made, stays: FileSystem = stays) -> bool:
             return (await answer(stays.attributes.getattr(ino, None))).fields.nlink == 0

@@ -27,12 +27,10 @@ from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import DirtyExtent
 from keelfs.client.data.readahead import ReadAhead, Stream
-from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.block import SEGMENT_BYTES, Buffer
 from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
-
-Buffer = bytes | bytearray | memoryview
 
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
