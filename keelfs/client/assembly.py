@@ -46,14 +46,10 @@ from keelfs.client.squash import Squash
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
-from keelfs.objects.object_store import NoCredentials
-from keelfs.objects.object_store import ObjectDenied
-from keelfs.objects.object_store import store_errors
-from keelfs.objects.ownership import NotOwner
-from keelfs.objects.ownership import OwnerId
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
-from keelfs.objects.object_store import ObjectStore
+from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, store_errors
+from keelfs.objects.ownership import NotOwner, OwnerId
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability, VolumeSettings
 from keelfs.protos import meta_pb2 as pb

@@ -12,6 +12,7 @@ import pytest
 from keelfs.base.clock import Timer
 from keelfs.base.errors import FsError
 from keelfs.client.data.delete_worker import CLAIM_SLICES, DeleteWorker
+from keelfs.client.session.attachment import Attachment
 from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
 from keelfs.objects.ownership import OwnerId
@@ -26,7 +27,7 @@ class Queue:
     """The service's queue as the worker sees it: a claimed slice is not handed out again until `lapse`."""
 
     def __init__(self) -> None:
-        self.volume_id = 9
+        self.attachment = Attachment(volume_id=9)
         self.waiting: dict[int, pb.Doomed] = {}
         self.claimed: set[int] = set()
         self.claims = 0

@@ -15,6 +15,7 @@ from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.quota_reservation import IDLE_S, UNIT, Cover, Pool, QuotaReservation, units
+from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core.entry import QUOTA_DIRECTORY, SetQuota
 from keelfs.core.errors import FsError as Refused
@@ -175,7 +176,7 @@ async def test_limits_may_come_and_go() -> None:
 @given(st.lists(st.tuples(st.sampled_from(["write", "commit", "refused"]), st.integers(1, 3 * UNIT)), max_size=30))
 def test_a_cover_is_what_the_file_will_be_charged(steps: list[tuple[str, int]]) -> None:
     """A file that grows at its end: what is held for it is always what its dirty bytes will cost, whatever was committed."""
-    room = QuotaReservation(SimpleNamespace(limited=True))
+    room = QuotaReservation(SimpleNamespace(attachment=Attachment(limited=True)))
     pool = Pool(1)
     pool.idle = 1 << 40
     cover = room._covers[5] = Cover(pool, 0)

@@ -22,7 +22,6 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects import ownership
 from keelfs.objects.layout import ObjectNames, object_keys
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
-from keelfs.objects.ownership import Holder
 from keelfs.objects.slices import CHUNK_BYTES
 from keelfs.protos import meta_pb2 as pb
 
