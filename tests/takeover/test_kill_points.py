@@ -158,9 +158,12 @@ def mortal(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Mortal]
     require_clean(cluster)
 
 
+_RUNS: Final = itertools.count()  # the short test and the soak may share a mount
+
+
 def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool) -> None:
     for deaths, step in enumerate(steps):
-        name = f"{mount.name}-{case.__name__}-{step}-{twice}"
+        name = f"{mount.name}-{case.__name__}-{step}-{next(_RUNS)}"
         mount.serves()
         (mount.path / name).mkdir()
         calls = case(mount.path / name, mount.cluster.mountpoint / name)
