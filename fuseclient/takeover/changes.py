@@ -10,7 +10,7 @@ import errno
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import Requests
 from keelfs.fuseclient.takeover.slots import Record, Slots
 from keelfs.fuseclient.takeover.writes import FileWrites, Writes
@@ -62,17 +62,17 @@ class Changes:
 
     def load_session(self, record: Record) -> None:
         self._drop_session()
-        self.session = SavedSession._make((*records.SESSION_HEAD.unpack(record.head), self._slots.data(record.slot)))
+        self.session = SavedSession._make((*kinds.SESSION_HEAD.unpack(record.head), self._slots.data(record.slot)))
         self._session_slot = record.slot
 
     def load(self, found: list[Record]) -> None:
         """Call this after loading the writes and outcomes. A change that was recorded again with its seq may be there twice."""
         by_order: dict[int, Change] = {}
-        for record in sorted(found, key=lambda one: (one.order, records.CHANGE_HEAD.unpack_from(one.head))):
-            seq, unique, mark = records.CHANGE_HEAD.unpack_from(record.head)
+        for record in sorted(found, key=lambda one: (one.order, kinds.CHANGE_HEAD.unpack_from(one.head))):
+            seq, unique, mark = kinds.CHANGE_HEAD.unpack_from(record.head)
             request = pb.Request.FromString(self._slots.data(record.slot))
             file = self._writes.inherited.get(request.commit_slices.ino)
-            response = record.head[records.CHANGE_HEAD.size :]
+            response = record.head[kinds.CHANGE_HEAD.size :]
             if record.order in by_order:
                 self._drop(by_order[record.order])
             kind = request.WhichOneof("op") or ""
@@ -92,7 +92,7 @@ class Changes:
     def note_session(self, session: SavedSession) -> None:
         """Record the session. It may use some seqs beyond `last_seq`, up to that of `self.session`."""
         session = session._replace(last_seq=session.last_seq + _SEQS)
-        slot = self._slots.put(records.SESSION, self._slots.next_order(), records.SESSION_HEAD.pack(*session[:4]), session[4])
+        slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:4]), session[4])
         self._drop_session()
         self.session, self._session_slot = session, slot
 
@@ -114,7 +114,7 @@ class Changes:
 
     def note_loss(self) -> None:
         if self.loss_slot is None:
-            self.loss_slot = self._slots.put(records.LOSS, self._slots.next_order(), b"")
+            self.loss_slot = self._slots.put(kinds.LOSS, self._slots.next_order(), b"")
 
     def loss_reported(self) -> None:
         if self.loss_slot is not None:
@@ -173,8 +173,8 @@ class Changes:
         return change
 
     def _record(self, change: Change) -> None:
-        head = records.CHANGE_HEAD.pack(change.seq, change.unique, change.mark) + change.response
-        slot = self._slots.put(records.CHANGE, change.order, head, change.request.SerializeToString())
+        head = kinds.CHANGE_HEAD.pack(change.seq, change.unique, change.mark) + change.response
+        slot = self._slots.put(kinds.CHANGE, change.order, head, change.request.SerializeToString())
         self._drop(change)
         change.slot = slot
         if change.response and change.file is not None:

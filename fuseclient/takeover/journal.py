@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
-from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import Changes
 from keelfs.fuseclient.takeover.notes import Notes
 from keelfs.fuseclient.takeover.requests import Requests
@@ -67,37 +67,37 @@ class Journal:
     def _load(self, found: list[Record]) -> None:
         changes: list[Record] = []
         loaders: dict[int, Callable[[Record], None]] = {
-            records.SESSION: self.changes.load_session,
-            records.CHANGE: changes.append,
-            records.WRITE: self.writes.load,
-            records.ENCRYPTED_WRITE: self.writes.load,
-            records.OUTCOME: self.requests.load,
-            records.TRIES: self.requests.load,
-            records.HANDLE: self._load_handle,
-            records.LOCK: self._load_lock,
-            records.WAIT: self._load_wait,
-            records.LOSS: self._load_loss,
-            records.NOTE: self.notes.load,
+            kinds.SESSION: self.changes.load_session,
+            kinds.CHANGE: changes.append,
+            kinds.WRITE: self.writes.load,
+            kinds.ENCRYPTED_WRITE: self.writes.load,
+            kinds.OUTCOME: self.requests.load,
+            kinds.TRIES: self.requests.load,
+            kinds.HANDLE: self._load_handle,
+            kinds.LOCK: self._load_lock,
+            kinds.WAIT: self._load_wait,
+            kinds.LOSS: self._load_loss,
+            kinds.NOTE: self.notes.load,
         }
         for record in found:
             if record.kind in loaders:
                 loaders[record.kind](record)
-            elif record.kind >= records.OPTIONAL:
+            elif record.kind >= kinds.OPTIONAL:
                 self.slots.drop(record.slot)
             else:
                 raise Damaged(f"a record is of the unknown kind {record.kind}")
         self.changes.load(changes)
 
     def _load_handle(self, record: Record) -> None:
-        ino, fh, unique = records.HANDLE_HEAD.unpack(record.head)
+        ino, fh, unique = kinds.HANDLE_HEAD.unpack(record.head)
         self.handles[fh] = OpenHandle(ino, unique, record.slot)
 
     def _load_lock(self, record: Record) -> None:
-        ino, kind, owner, fh = records.LOCK_HEAD.unpack(record.head)
+        ino, kind, owner, fh = kinds.LOCK_HEAD.unpack(record.head)
         self.locks.setdefault(Key(ino, kind, owner), {})[fh] = record.slot
 
     def _load_wait(self, record: Record) -> None:
-        self.waits[records.WAIT_HEAD.unpack(record.head)[0]] = record.slot
+        self.waits[kinds.WAIT_HEAD.unpack(record.head)[0]] = record.slot
 
     def _load_loss(self, record: Record) -> None:
         self.changes.loss_slot = record.slot
@@ -128,7 +128,7 @@ class Journal:
 
     def opened(self, ino: int, fh: int, unique: int) -> None:
         """Call this before the reply."""
-        slot = self.slots.put(records.HANDLE, self.slots.next_order(), records.HANDLE_HEAD.pack(ino, fh, unique))
+        slot = self.slots.put(kinds.HANDLE, self.slots.next_order(), kinds.HANDLE_HEAD.pack(ino, fh, unique))
         self.handles[fh] = OpenHandle(ino, unique, slot)
 
     def closed(self, fh: int) -> None:
@@ -141,7 +141,7 @@ class Journal:
     def locking(self, key: Key, fh: int) -> None:
         handles = self.locks.setdefault(key, {})
         if fh not in handles:
-            handles[fh] = self.slots.put(records.LOCK, self.slots.next_order(), records.LOCK_HEAD.pack(*key, fh))
+            handles[fh] = self.slots.put(kinds.LOCK, self.slots.next_order(), kinds.LOCK_HEAD.pack(*key, fh))
 
     def locked_through(self, key: Key, handles: Collection[int]) -> None:
         recorded = self.locks.get(key, {})
@@ -152,7 +152,7 @@ class Journal:
 
     def waiting(self, seq: int) -> None:
         if seq not in self.waits:
-            self.waits[seq] = self.slots.put(records.WAIT, self.slots.next_order(), records.WAIT_HEAD.pack(seq))
+            self.waits[seq] = self.slots.put(kinds.WAIT, self.slots.next_order(), kinds.WAIT_HEAD.pack(seq))
 
     def waited(self, seq: int) -> None:
         if seq in self.waits:

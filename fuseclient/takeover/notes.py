@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.slots import Record, Slots
 
 
@@ -18,7 +18,7 @@ class Notes:
 
     def set(self, name: bytes, value: bytes | None) -> None:
         """None removes the note. If the worker dies meanwhile, the next one finds the old value or the new one."""
-        self._replace(name, None if value is None else self._slots.put(records.NOTE, self._slots.next_order(), name, value))
+        self._replace(name, None if value is None else self._slots.put(kinds.NOTE, self._slots.next_order(), name, value))
 
     def _replace(self, name: bytes, slot: int | None) -> None:
         old = self._slot_of.pop(name, None)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Final
 
-from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.slots import Record, Slots
 from keelfs.protos import meta_pb2 as pb
 
@@ -32,13 +32,13 @@ class Requests:
         self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
 
     def load(self, record: Record) -> None:
-        if record.kind == records.TRIES:
-            unique, tries, at_s = records.TRIES_HEAD.unpack(record.head)
+        if record.kind == kinds.TRIES:
+            unique, tries, at_s = kinds.TRIES_HEAD.unpack(record.head)
             self.tries[unique], name = (tries, at_s), _TRIES
             self.expect(unique)
         else:
-            (unique,) = records.OUTCOME_HEAD.unpack_from(record.head)
-            name = record.head[records.OUTCOME_HEAD.size :].decode()
+            (unique,) = kinds.OUTCOME_HEAD.unpack_from(record.head)
+            name = record.head[kinds.OUTCOME_HEAD.size :].decode()
             self.expect(unique)
             self.earlier[unique][name] = pb.Response.FromString(self._slots.data(record.slot))
         self._replace(unique, name, record.slot)
@@ -61,17 +61,17 @@ class Requests:
 
     def note_try(self, unique: int, blame: int, now_s: float) -> None:
         """Record that this worker has the request, and its blame if the worker dies now."""
-        head = records.TRIES_HEAD.pack(unique, blame, now_s)
+        head = kinds.TRIES_HEAD.pack(unique, blame, now_s)
         self.open.setdefault(unique, {})
-        self._replace(unique, _TRIES, self._slots.put(records.TRIES, self._slots.next_order(), head))
+        self._replace(unique, _TRIES, self._slots.put(kinds.TRIES, self._slots.next_order(), head))
 
     def keep(self, unique: int, name: str, response: bytes, *, again: bool = False) -> None:
         """Record the outcome of an unanswered request's first change of this kind. `again`: in place of the recorded one."""
         kept = self.open.get(unique)
         if kept is None or (name in kept and not again):
             return
-        head = records.OUTCOME_HEAD.pack(unique) + name.encode()
-        self._replace(unique, name, self._slots.put(records.OUTCOME, self._slots.next_order(), head, response))
+        head = kinds.OUTCOME_HEAD.pack(unique) + name.encode()
+        self._replace(unique, name, self._slots.put(kinds.OUTCOME, self._slots.next_order(), head, response))
         if unique in self._expected:
             self.earlier[unique][name] = pb.Response.FromString(response)
 

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
-from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, Requests
 from keelfs.fuseclient.takeover.slots import Record, Slots
 from keelfs.objects import cipher
@@ -64,8 +64,8 @@ class Writes:
         self._storing: asyncio.Task[object] | None = None
 
     def load(self, record: Record) -> None:
-        ino, offset, unique, mtime_ns, append, kill_priv = records.WRITE_HEAD.unpack_from(record.head)
-        key = record.head[records.WRITE_HEAD.size :]
+        ino, offset, unique, mtime_ns, append, kill_priv = kinds.WRITE_HEAD.unpack_from(record.head)
+        key = record.head[kinds.WRITE_HEAD.size :]
         size = len(self.slots.data(record.slot)) - (cipher.TAG_BYTES if key else 0)
         if ino not in self.inherited:
             self.inherited[ino] = self.file(ino)
@@ -86,8 +86,8 @@ class Writes:
     def put(self, order: int, head: bytes, data: memoryview) -> int:
         """Add the record of a write, and return its slot."""
         if self._cipher is None:
-            return self.slots.put(records.WRITE, order, head, data)
-        return self.slots.put(records.ENCRYPTED_WRITE, order, head + self._wrapped_key, self._cipher.encrypt(order, data))
+            return self.slots.put(kinds.WRITE, order, head, data)
+        return self.slots.put(kinds.ENCRYPTED_WRITE, order, head + self._wrapped_key, self._cipher.encrypt(order, data))
 
     def data(self, write: Write) -> bytes:
         """The bytes of an inherited write. Raises FsError."""
@@ -138,7 +138,7 @@ class FileWrites:
             self.add(writes.replaying._replace(offset=offset))
             return None
         order, unique = writes.slots.next_order(), CURRENT.get()
-        head = records.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, append, kill_priv)
+        head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, append, kill_priv)
         slot = writes.put(order, head, data)
         self.add(Write(order, slot, len(data), offset, unique, mtime_ns, append, kill_priv))
         return writes.grown(len(data))

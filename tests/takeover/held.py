@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from keelfs.config.mounted import MountRecord
-from keelfs.fuseclient.takeover import records
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.journal import JOURNAL_FILE
 from keelfs.fuseclient.takeover.slots import Damaged, Slots
 from keelfs.fuseclient.takeover.status import State, Status, read_status
@@ -55,8 +55,8 @@ class Held:
 
     def waits_for_lock(self) -> bool:
         with contextlib.suppress(Damaged), contextlib.closing(Slots(self.state / JOURNAL_FILE)) as slots:  # it is in use
-            kinds = {record.kind for record in slots.load()}
-            return records.WAIT in kinds and records.CHANGE not in kinds
+            found = {record.kind for record in slots.load()}
+            return kinds.WAIT in found and kinds.CHANGE not in found
         return False
 
     def kill_worker(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.fuseclient.takeover import descriptors, records, slots
+from keelfs.fuseclient.takeover import descriptors, kinds, slots
 from keelfs.fuseclient.takeover.holder import Holder, Plan
 from keelfs.fuseclient.takeover.journal import JOURNAL_FILE, open_journal
 from keelfs.fuseclient.takeover.slots import Damaged, Slots
@@ -79,7 +79,7 @@ def test_a_journal_of_another_format_is_refused_and_kept(tmp_path: Path, monkeyp
             open_journal(tmp_path, continues=True)
 
 
-@pytest.mark.parametrize(("kind", "is_lost"), [(records.OPTIONAL, False), (records.OPTIONAL - 1, True)])
+@pytest.mark.parametrize(("kind", "is_lost"), [(kinds.OPTIONAL, False), (kinds.OPTIONAL - 1, True)])
 def test_only_optional_records_of_a_later_release_are_ignored(tmp_path: Path, kind: int, is_lost: bool) -> None:
     with contextlib.closing(Slots(tmp_path / JOURNAL_FILE)) as later:
         later.put(kind, 1, b"new")

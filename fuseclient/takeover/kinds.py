@@ -1,4 +1,4 @@
-"""The kinds of records in the takeover journal, and the layouts of their heads. All belong to slots.FORMAT_VERSION.
+"""The kinds of takeover records, and the layouts of their heads. All belong to slots.FORMAT_VERSION.
 
 `unique` is the kernel's number of a request, without the bit that marks it as sent again; 0 = none.
 """
