@@ -191,7 +191,7 @@ async def _serve_parts(
         os.fspath(config.mountpoint),
         read_only=options.read_only,
         is_proven=worker is not None and worker.is_proven,
-        write_log=None if worker is None else worker.journal.writes.file,
+        write_log=None if worker is None else worker.records.writes.file,
     )
     store, data, room, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
@@ -204,7 +204,7 @@ async def _serve_parts(
     follow_settings(meta, parts, files, sync=options.sync)
     _warn_of_new_terms(meta)
     if worker is not None:
-        worker.journal.writes.encrypt_with(keyring.data_keys.values())
+        worker.records.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
     operations: Operations = files if config.squash.who == "none" else SquashedCalls(files, config.squash)
     await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)

@@ -42,7 +42,7 @@ from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
 from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
-from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord, Records
+from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord, PassthroughNotes
 from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
@@ -65,12 +65,12 @@ class Parts:
     known: MetadataCache
     io: FileIo
     slices: MetaSliceService
-    records: Records
+    records: PassthroughNotes
     threads: Executor
     tasks: BackgroundTasks = field(default_factory=partial(BackgroundTasks, awaited=True))
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """The task has a context of its own, so the takeover journal does not take its writes for those of a request."""
+        """The task has a context of its own, so the takeover records do not take its writes for those of a request."""
         return self.tasks.add(asyncio.get_running_loop().create_task(work, context=contextvars.Context()))
 
     def in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 
 from keelfs.client.files.open_files import flags_of
-from keelfs.fuseclient.passthrough.records import Records
+from keelfs.fuseclient.passthrough.records import PassthroughNotes
 
 
 class KernelHandles:
     """Begins with the handles of earlier workers."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: PassthroughNotes) -> None:
         self._records = records
         self._backings: dict[int, dict[int, int]] = {}  # by inode and handle; 0 = none
         for fh, ino, backing in records.handles():

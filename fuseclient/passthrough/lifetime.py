@@ -18,7 +18,7 @@ from keelfs.fuseclient.passthrough.calls import PassthroughCalls
 from keelfs.fuseclient.passthrough.copies import Copies, Limits
 from keelfs.fuseclient.passthrough.copy import Parts
 from keelfs.fuseclient.passthrough.directory import CopyDirectory, new_path
-from keelfs.fuseclient.passthrough.records import Records
+from keelfs.fuseclient.passthrough.records import PassthroughNotes
 
 if TYPE_CHECKING:
     from keelfs.fuseclient.takeover.worker import Worker
@@ -33,7 +33,7 @@ async def passing_through(
     files: FileSystem, driver: KernelDriver, slices: MetaSliceService, limits: Limits, cache_dir: Path, worker: Worker | None
 ) -> AsyncIterator[None]:
     """Enter this before the first request. After an exception the copies stay, for the next worker."""
-    records = Records(None if worker is None else worker.journal.notes)
+    records = PassthroughNotes(None if worker is None else worker.records.notes)
     directory = _directory(records, limits, cache_dir, continues=worker is not None and worker.continues)
     if directory is None:
         yield
@@ -53,11 +53,11 @@ def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:
     return KernelRegistrar(driver.fd)
 
 
-def _directory(records: Records, limits: Limits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
+def _directory(records: PassthroughNotes, limits: Limits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
     """None: the mount goes without passthrough. A successor continues it whatever its own options are."""
     path = records.directory()
     if path is None and limits.total_bytes and continues:
-        _log.warning("passthrough stays off until you mount again, because the takeover journal has no record of it")
+        _log.warning("passthrough stays off until you mount again, because the takeover records do not mention it")
     elif path is None and limits.total_bytes:
         path = new_path(cache_dir)
         records.set_directory(path)

@@ -1,6 +1,6 @@
-"""What the next worker of a mount must know about passthrough, as notes in the takeover journal.
+"""What the next worker of a mount must know about passthrough, as notes in the takeover records.
 
-The handles are noted here again, because the journal drops those that have lost writes, and the kernel still counts them.
+The handles are noted here again, because the takeover records drop those that have lost writes, and the kernel still counts them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class CopyRecord(NamedTuple):
     digest: bytes = CHANGING
 
 
-class Records:
+class PassthroughNotes:
     """`notes`: None without takeover."""
 
     def __init__(self, notes: Notes | None) -> None:

@@ -1,4 +1,4 @@
-"""Records a session's changes in the takeover journal, and resumes the session of an earlier worker.
+"""Adds a session's changes to the takeover records, and resumes the session of an earlier worker.
 
 To the servers, a takeover is a lost connection: the session comes back, names its open files, and repeats its changes.
 """
@@ -18,7 +18,7 @@ from keelfs.client.session.session import NEVER, Limits, Session
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover.changes import SavedSession
-from keelfs.fuseclient.takeover.journal import Journal
+from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT
 from keelfs.protos import meta_pb2 as pb
 
@@ -42,12 +42,12 @@ class RecordedSession(Session):
     `is_on_trial`: a new holder may have been given other servers than the mount's. That they do not know the session must cost
     no lock, so until the first attach an expiry is not recorded. `was_dormant`: the session has expired in this process."""
 
-    def __init__(self, journal: Journal, *, is_on_trial: bool) -> None:
+    def __init__(self, records: TakeoverRecords, *, is_on_trial: bool) -> None:
         super().__init__(Limits())
         self.was_dormant = False
         self._is_on_trial = is_on_trial
-        self._journal = journal
-        self._changes = journal.changes
+        self._records = records
+        self._changes = records.changes
 
     def restore(self, saved: SavedSession) -> list[tuple[pb.Request, _Answer]]:
         """Continue a session of an earlier worker. Returns its unanswered changes, which are queued again."""
@@ -70,7 +70,7 @@ class RecordedSession(Session):
 
     def accepted(self, attached: pb.Attached) -> None:
         if self.was_dormant and self._is_on_trial:
-            self._journal.lose_locks()
+            self._records.lose_locks()
         self._is_on_trial = False
         super().accepted(attached)
         if self._changes.session is None:
@@ -79,7 +79,7 @@ class RecordedSession(Session):
     def expire(self, error: FsError) -> None:
         self.was_dormant = True
         if not self._is_on_trial:
-            self._journal.lose_locks()
+            self._records.lose_locks()
         super().expire(error)
 
     def submit(
@@ -115,7 +115,7 @@ class RecordedSession(Session):
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         seqs = {number: pending.seq for number, pending in self._pending.items()}
-        uniques = self._journal.end_session()
+        uniques = self._records.end_session()
         super().end(error, go_on=go_on)
         for number, pending in self._pending.items():
             if pending.seq:  # moved on to the next session
@@ -124,19 +124,19 @@ class RecordedSession(Session):
 
 
 class RepeatedChanges:
-    """Answers a change from the journal if the kernel repeats a request for which an earlier worker has made it.
+    """Answers a change from the records if the kernel repeats a request for which an earlier worker has made it.
     `drop_caches` is called first, because that answer may be out of date."""
 
-    def __init__(self, journal: Journal, session: Session) -> None:
+    def __init__(self, records: TakeoverRecords, session: Session) -> None:
         self.drop_caches: Callable[[], None] = lambda: None
-        self._journal = journal
+        self._records = records
         self._session = session
         self._loop = asyncio.get_running_loop()
         self._due: list[tuple[_Answer, pb.Response]] = []
 
     def intercept(self, request: pb.Request) -> _Answer | None:
         """None: the change is new. It then gets the number of the kernel's request, for RecordedSession."""
-        unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._journal.requests
+        unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._records.requests
         # A change of only the ctime is an idle one, which another request has made (files/idle_changes.py).
         is_own = kind in _ONCE and not (kind == "setattr" and request.setattr.valid == FATTR_CTIME)
         request.id = unique if is_own else 0
@@ -164,11 +164,11 @@ class RepeatedChanges:
 
 
 class WorkerSession:
-    """Joins a MetaClient to the journal. Call `attach` before using `meta`."""
+    """Joins a MetaClient to the records. Call `attach` before using `meta`."""
 
     def __init__(
         self,
-        journal: Journal,
+        records: TakeoverRecords,
         url: VolumeUrl,
         name: str,
         access: Access,
@@ -177,8 +177,8 @@ class WorkerSession:
         *,
         is_on_trial: bool,
     ) -> None:
-        self.session = RecordedSession(journal, is_on_trial=is_on_trial)
-        self.repeated = RepeatedChanges(journal, self.session)
+        self.session = RecordedSession(records, is_on_trial=is_on_trial)
+        self.repeated = RepeatedChanges(records, self.session)
         self.meta = MetaClient(
             url, name, self.session, access=access, options=options, router=router, intercept=self.repeated.intercept
         )
@@ -186,14 +186,14 @@ class WorkerSession:
         self.inherited: list[tuple[pb.Request, _Answer]] = []
         #: The session in which earlier workers held their files open; 0 = none.
         self.inherited_id = 0
-        self._journal = journal
+        self._records = records
         self._is_on_trial = is_on_trial
         self._router = self.meta.router if isinstance(self.meta.router, Router) else None
 
     async def attach(self) -> None:
-        """If the journal has a session, this waits for the servers however long it takes. Raises ClientError; on trial, also
+        """If the records have a session, this waits for the servers however long it takes. Raises ClientError; on trial, also
         rather than begin another session."""
-        saved = self._journal.changes.session
+        saved = self._records.changes.session
         if saved is not None:
             self._restore(saved)
         if self._router is not None:
@@ -206,7 +206,9 @@ class WorkerSession:
     def report_loss(self) -> None:
         """Let the next fsync report that changes of an earlier worker are lost. Without leases, there were none to lose."""
         if self._router is not None:
-            self._router.journal.report_loss("the mount's process died, and its session or its journal did not survive")
+            self._router.journal.report_loss(
+                "the mount's process died, and its session or its takeover records did not survive"
+            )
 
     def return_leases(self) -> None:
         """The worker is about to leave, and other mounts must not wait for it."""
@@ -214,20 +216,20 @@ class WorkerSession:
             self._router.held.return_all()
 
     def _restore(self, saved: SavedSession) -> None:
-        journal = self._journal
+        records = self._records
         self.inherited_id, self.inherited = saved.number, self.session.restore(saved)
         created = [
             Attr(response.attr).ino
-            for outcomes in journal.requests.earlier.values()
+            for outcomes in records.requests.earlier.values()
             for name, response in outcomes.items()
             if name in _OPENING and response.attr
         ]
-        for ino in (*journal.inherited_inodes, *created):
+        for ino in (*records.inherited_inodes, *created):
             self.meta.hold(ino)
         asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
 
     def _release_created(self, created: list[int]) -> None:
-        if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._journal.requests.earlier:
+        if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._records.requests.earlier:
             asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
             return
         for request, answer in self.inherited:  # the session holds what they have created; the leases release their own
@@ -241,7 +243,7 @@ class WorkerSession:
 
     def _record_leases(self, router: Router) -> None:
         """Record the changes under leases from now on, and give the router those of earlier workers."""
-        changes, leased = self._journal.changes, router.journal
+        changes, leased = self._records.changes, router.journal
         router.on_change = changes.made_here
         leased.on_reported = changes.loss_reported
         leased.on_set_aside = changes.set_aside

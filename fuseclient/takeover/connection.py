@@ -116,7 +116,7 @@ class Connection:
         os.set_blocking(self.fd, False)
         try:
             return self.buffer[: io.FileIO(self.fd, closefd=False).readinto(self.buffer) or 0]
-        except OSError:  # unmounted: the worker stores what the journal has, and its driver ends at once
+        except OSError:  # unmounted: the worker stores what the records have, and its driver ends at once
             return b""
 
     def _write(self, message: bytes) -> None:

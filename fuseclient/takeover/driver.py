@@ -20,7 +20,7 @@ from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import OnSignal, Port, Reply, Route
 from keelfs.fuseclient.takeover.connection import Connection
-from keelfs.fuseclient.takeover.journal import Journal
+from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class RecordingDriver(KernelDriver):
         operations: Operations,
         caches: MetadataCache,
         options: DriverOptions,
-        journal: Journal,
+        records: TakeoverRecords,
         *,
         unmount: Callable[[], None] | None,
         meter: RequestMeter | None,
@@ -65,12 +65,12 @@ class RecordingDriver(KernelDriver):
             self._read_into(connection.buffer)
         self._connection = connection
         self._caches = caches
-        self._journal = journal
-        self._recorded = journal.requests
+        self._records = records
+        self._recorded = records.requests
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
         #: Handles of earlier workers, by the request that opened them.
-        self._opened_by = {handle.unique: (handle.ino, fh) for fh, handle in journal.handles.items()}
+        self._opened_by = {handle.unique: (handle.ino, fh) for fh, handle in records.handles.items()}
 
     def begin(self, agreed: Negotiated, *, continues: bool) -> None:
         """Call this before `serve`. `continues`: an earlier worker has served the connection."""
@@ -175,7 +175,7 @@ class RecordingDriver(KernelDriver):
     def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
         if route.opcode in _OPENING:
             file, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
-            self._journal.opened(file, opened.fh, unique & _NUMBER)
+            self._records.opened(file, opened.fh, unique & _NUMBER)
         super()._send(unique, route, ino, value, reply)
         if self._recorded.open:
             self._recorded.answered(unique & _NUMBER)

@@ -36,7 +36,7 @@ from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.child import Child
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
 from keelfs.fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
-from keelfs.fuseclient.takeover.journal import JOURNAL_FILE
+from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.status import State, Status, read_status, write_status
 from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
 from keelfs.fuseclient.takeover.worker_lock import try_lock
@@ -272,7 +272,7 @@ class Holder:
         child.import_modules()
 
     def _ended(self, exit_code: int) -> int:
-        for name in (CONNECTION_FILE, JOURNAL_FILE, REQUEST_FILE):
+        for name in (CONNECTION_FILE, RECORDS_FILE, REQUEST_FILE):
             (self._plan.directory / name).unlink(missing_ok=True)
         self._tell(State.ENDED, "some changes could not be stored" if exit_code else "")
         return exit_code
@@ -334,7 +334,7 @@ class Holder:
 
 
 def _require_own(directory: Path) -> None:
-    """Another user could plant links in it, or a journal with changes to replay. Raises ClientError and OSError."""
+    """Another user could plant links in it, or takeover records with changes to replay. Raises ClientError and OSError."""
     found = directory.stat()
     if found.st_uid != os.geteuid() or found.st_mode & 0o022:
         raise ClientError(

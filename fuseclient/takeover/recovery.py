@@ -16,7 +16,7 @@ from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.fuseclient.takeover.client import WorkerSession
-from keelfs.fuseclient.takeover.journal import Journal
+from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.writes import Write, Writes
 from keelfs.protos import meta_pb2 as pb
 
@@ -26,55 +26,55 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 
-async def recover(journal: Journal, worker: WorkerSession, files: FileSystem) -> None:
-    """The session may end at any `await`. Then the journal drops what is lost, so read it anew after each."""
+async def recover(records: TakeoverRecords, worker: WorkerSession, files: FileSystem) -> None:
+    """The session may end at any `await`. Then the records drop what is lost, so read them anew after each."""
     meta = worker.meta
     await asyncio.gather(*(answer for _, answer in worker.inherited), return_exceptions=True)
     if (drained := meta.drained()) is not None:
         await drained
-    await asyncio.gather(*(_cancel_wait(journal, meta, seq) for seq in list(journal.waits)))
-    asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in journal.inherited_inodes}
+    await asyncio.gather(*(_cancel_wait(records, meta, seq) for seq in list(records.waits)))
+    asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in records.inherited_inodes}
     await asyncio.gather(*asked.values(), return_exceptions=True)
     for ino, answer in asked.items():
         error = answer.exception()
         if error is not None:
-            _lose(journal, ino, error)
-    opened = _open(journal, worker, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
+            _lose(records, ino, error)
+    opened = _open(records, worker, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
     for file in opened:
         try:
-            await _write_again(journal.writes, file)
+            await _write_again(records.writes, file)
             if worker.session.was_dormant and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
                 files.io.forsake(file, fences=True)  # another mount has written it since, so the data is set aside
         except FsError as error:
-            _lose(journal, file.ino, error)
+            _lose(records, file.ino, error)
             file.losses += 1
-    journal.writes.inherited.clear()
-    for key, fh in journal.inherited_locks:
-        if fh not in journal.handles and fh in journal.locks.get(key, ()):  # closed, but the lock was not released yet
+    records.writes.inherited.clear()
+    for key, fh in records.inherited_locks:
+        if fh not in records.handles and fh in records.locks.get(key, ()):  # closed, but the lock was not released yet
             files.locks.release(key.ino, fh)
     for file in opened:
         files.io.adopted(file)
-    if journal.changes.loss_slot is not None:
+    if records.changes.loss_slot is not None:
         worker.report_loss()
 
 
-async def _cancel_wait(journal: Journal, meta: MetaClient, seq: int) -> None:
+async def _cancel_wait(records: TakeoverRecords, meta: MetaClient, seq: int) -> None:
     """The kernel asks for the lock again. If it was granted meanwhile, its owner gets it at once."""
     try:
         await meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
     except FsError as error:
         _log.debug("a wait for a lock ended with its session", why=str(error))
-    journal.waited(seq)
+    records.waited(seq)
 
 
-def _open(journal: Journal, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
+def _open(records: TakeoverRecords, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
     handles: dict[int, set[int]] = {ino: set() for ino in attrs}
-    for fh, handle in journal.handles.items():
+    for fh, handle in records.handles.items():
         handles[handle.ino].add(fh)
-    for key, locked in journal.locks.items():
+    for key, locked in records.locks.items():
         handles.get(key.ino, set()).update(locked)
     opened = [files.io.adopt(files.known.learn(raw, files.known.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
-    for key, fh in journal.inherited_locks:
+    for key, fh in records.inherited_locks:
         files.locks.adopt(key, fh)
     if worker.session.id != worker.inherited_id:  # these files were not open yet when the session ended
         files.reset(EXPIRED)
@@ -106,8 +106,8 @@ def _offset(file: OpenFile, write: Write) -> int:
     return file.data.append_at if write.append or not write.size else write.offset
 
 
-def _lose(journal: Journal, ino: int, error: BaseException) -> None:
+def _lose(records: TakeoverRecords, ino: int, error: BaseException) -> None:
     if not (isinstance(error, FsError) and error.errno == errno.ENOENT):
         _log.error("an open file cannot be taken over; its unsaved data is lost", ino=ino, why=str(error))
-        journal.changes.note_loss()
-    journal.lose_writes({ino})
+        records.changes.note_loss()
+    records.lose_writes({ino})

@@ -1,11 +1,11 @@
-"""The file of the takeover journal: records in shared memory, which outlast the process at any instruction.
+"""The file of the takeover records. They are in shared memory, and outlast the process at any instruction.
 
     header, 64 KiB      magic, format version; at 64: whether records are missing; from 1024: the slot size of each slab
     slabs, 1088 KiB     slots of 17 * 2**k bytes, so that a write of 2**n bytes fits with its header
     slot                kind (0: free), checksum, order, two lengths, head, data
 
 A record exists from the moment that its first byte is stored, and until that byte is cleared (invariant T1). Records never
-move or change. Nothing is synced: the journal ends with the machine, as the mount does.
+move or change. Nothing is synced: the records end with the machine, as the mount does.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FORMAT_VERSION: Final = 1
 SLABS_MAX: Final = 512
 MISSING: Final = -1  # instead of the slot of a record that found no room
 
-_MAGIC: Final = b"KeelJrnl"
+_MAGIC: Final = b"KeelTkvr"
 _START: Final = struct.Struct("<8sI")
 _INCOMPLETE_AT: Final = 64
 _TABLE_AT: Final = 1024
@@ -44,7 +44,7 @@ _log = get_logger(__name__)
 
 
 class Damaged(ClientError):
-    """The journal does not tell what the mount has answered."""
+    """The records do not show what the mount has answered."""
 
 
 class Record(NamedTuple):
@@ -55,7 +55,7 @@ class Record(NamedTuple):
 
 
 class Slots:
-    """The records of one journal file. One process uses it at a time (worker_lock.py)."""
+    """The records of one file. One process uses it at a time (worker_lock.py)."""
 
     def __init__(self, path: Path) -> None:
         """Open the file, or create it. Raises OSError, Damaged, and ClientError for a format that this release cannot read."""
@@ -110,7 +110,7 @@ class Slots:
         return self._order
 
     def put(self, kind: int, order: int, head: bytes, data: bytes | memoryview = b"") -> int:
-        """Add a record, and return its slot. Without room, the journal is incomplete until that record is dropped."""
+        """Add a record, and return its slot. Without space, the file is incomplete until that record is dropped."""
         data_at, count = _HEAD_AT + len(head), len(data)
         size = max(((data_at + count - 1) // 17).bit_length(), _SMALLEST)
         if size > _LARGEST or not (self._free[size] or self._grow(size)):
@@ -134,7 +134,7 @@ class Slots:
 
     def _miss(self) -> int:
         if not self._missing:
-            _log.warning("the takeover journal has no room; a crash now would lose unsynced changes. Free space on its disk")
+            _log.warning("the takeover records' disk is full; a crash now would lose unsynced changes. Free some space")
         self._missing += 1
         self._map[_INCOMPLETE_AT] = 1
         return MISSING
@@ -193,4 +193,4 @@ def _require_readable(fd: int, path: Path) -> None:
             "continue the mount with the release that wrote it"
         )
     if magic != _MAGIC or os.fstat(fd).st_size != _FILE_BYTES:
-        raise Damaged("it is not a journal, or was truncated")
+        raise Damaged("it is not a file of takeover records, or was truncated")

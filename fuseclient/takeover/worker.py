@@ -33,7 +33,7 @@ from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
-from keelfs.fuseclient.takeover.journal import open_journal
+from keelfs.fuseclient.takeover.records import open_records
 from keelfs.fuseclient.takeover.recovery import recover
 from keelfs.fuseclient.takeover.worker_lock import lock_for_life
 from keelfs.protos import meta_pb2 as pb
@@ -107,7 +107,7 @@ class Worker:
             raise ClientError(
                 f"{directory} belongs to a mount of {self._saved.source}, not of {self._source}", exit_code=ExitCode.USAGE
             )
-        self.journal = open_journal(directory, continues=self.continues)
+        self.records = open_records(directory, continues=self.continues)
 
     @property
     def mounts(self) -> bool:
@@ -132,21 +132,21 @@ class Worker:
         self, url: VolumeUrl, name: str, *, access: Access, options: pb.Attach, router: type[Router] | None
     ) -> MetaClient:
         """Like `MetaClient.connect`, but resumes the session of an earlier worker."""
-        self._session = WorkerSession(self.journal, url, name, access, options, router, is_on_trial=self._is_on_trial)
+        self._session = WorkerSession(self.records, url, name, access, options, router, is_on_trial=self._is_on_trial)
         await self._session.attach()
         return self._session.meta
 
     async def recover(self, data: StoreDataPath, files: FileSystem, dirty_bytes_max: int) -> None:
-        """Connect the file system to the journal, and give it the state of earlier workers."""
-        journal, self._data, self._files = self.journal, data, files
-        journal.writes.store = data.store
-        journal.writes.bytes_max = min(journal.writes.bytes_max, dirty_bytes_max)
-        files.locks.log = journal
+        """Connect the file system to the records, and give it the state of earlier workers."""
+        records, self._data, self._files = self.records, data, files
+        records.writes.store = data.store
+        records.writes.bytes_max = min(records.writes.bytes_max, dirty_bytes_max)
+        files.locks.log = records
         self._session.repeated.drop_caches = files.known.forget_all
         # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
-        files.known.handles.begin_at(time.monotonic_ns() // 1000, above=max(journal.handles, default=0))
+        files.known.handles.begin_at(time.monotonic_ns() // 1000, above=max(records.handles, default=0))
         if self.continues:
-            await recover(journal, self._session, files)
+            await recover(records, self._session, files)
 
     @contextlib.asynccontextmanager
     async def driver(
@@ -167,7 +167,7 @@ class Worker:
             operations,
             self._files.known,
             chosen,
-            self.journal,
+            self.records,
             unmount=mounted.unmount if is_owner else None,
             meter=meter,
         )
@@ -205,7 +205,7 @@ class Worker:
     async def _trim(self) -> None:
         while True:
             await asyncio.sleep(_TRIM_S)
-            self.journal.slots.trim()
+            self.records.slots.trim()
 
     # --- leaving
 
@@ -220,7 +220,7 @@ class Worker:
         self._leaving = self._leaving or asyncio.create_task(self._left(driver))
 
     async def _left(self, driver: RecordingDriver) -> None:
-        """The journal has everything already. But other mounts should not wait for it, and the successor may come late."""
+        """The records have everything already. But other mounts should not wait for it, and the successor may come late."""
         await asyncio.wait([asyncio.create_task(self._store([]))], timeout=STORE_S)
         if driver.has_ended:  # unmounted: there will be no successor
             return

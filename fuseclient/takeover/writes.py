@@ -25,7 +25,7 @@ from keelfs.protos import meta_pb2 as pb
 
 BYTES_MAX: Final = 128 << 20
 _EXTRA_BYTES: Final = 512  # of a record: its slot's header and waste, and the objects here
-_CONTEXT: Final = b"takeover journal"
+_CONTEXT: Final = b"takeover records"
 _NO_OFFSET: Final = -1  # of a record that only sets the mtime
 
 
@@ -97,7 +97,7 @@ class Writes:
         key = next(filter(None, (cipher.unwrap(outer, write.wrapped_key) for outer in reversed(self._data_keys))), None)
         data = None if key is None else cipher.Cipher(key, _CONTEXT).decrypt(write.order, stored)
         if data is None:
-            raise FsError(errno.EIO, "a write in the takeover journal cannot be decrypted")
+            raise FsError(errno.EIO, "a write in the takeover records cannot be decrypted")
         return data
 
     def file(self, ino: int) -> FileWrites:

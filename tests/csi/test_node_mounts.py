@@ -133,7 +133,9 @@ def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
     scene.use(volume_capability=capability(Mode.MULTI_NODE_READER_ONLY))
     first = token(scene)
     assert (first.limit.path.decode(), first.limit.mode, first.label) == (f"{scene.name}/a", "read-only", "node1")
-    small = [path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000]  # not the journal
+    small = [
+        path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000
+    ]  # not the takeover records
     assert not [path for path in small if b"PRIVATE" in path.read_bytes()]
     assert "eyJ" not in json.dumps(scene.pods())
 

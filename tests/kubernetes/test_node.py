@@ -46,7 +46,7 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
 
     mounts = [ClaimMount.of(release, namespace, "data", node) for node in ("node1", "node2")]
     [pod] = mounts[0].pods()
-    script = "grep CapEff /proc/self/status; ! grep -l PRIVATE $(find /state -type f -size -100k)"  # the journal is large
+    script = "grep CapEff /proc/self/status; ! grep -l PRIVATE $(find /state -type f -size -100k)"  # the records are large
     inside = release.namespace.sh(pod["metadata"]["name"], script)
     assert inside.split() == ["CapEff:", "0" * 16]
     _check_that_a_node_is_confined(release, pod)

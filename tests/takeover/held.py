@@ -14,7 +14,7 @@ from pathlib import Path
 
 from keelfs.config.mounted import MountRecord
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.journal import JOURNAL_FILE
+from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.slots import Damaged, Slots
 from keelfs.fuseclient.takeover.status import State, Status, read_status
 from tests.cluster import Cluster
@@ -54,7 +54,7 @@ class Held:
         wait_for(lambda: (status := self.status).state is State.SERVING and status.takeovers >= takeovers, "a worker to serve")
 
     def waits_for_lock(self) -> bool:
-        with contextlib.suppress(Damaged), contextlib.closing(Slots(self.state / JOURNAL_FILE)) as slots:  # it is in use
+        with contextlib.suppress(Damaged), contextlib.closing(Slots(self.state / RECORDS_FILE)) as slots:  # it is in use
             found = {record.kind for record in slots.load()}
             return kinds.WAIT in found and kinds.CHANGE not in found
         return False

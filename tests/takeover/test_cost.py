@@ -1,4 +1,4 @@
-"""What the journal costs, for docs/concepts/takeover.md. It measures CPU time, which a busy machine changes least."""
+"""What the takeover records cost, for docs/concepts/takeover.md. It measures CPU time, which a busy machine changes least."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def measure(work: Callable[[Path], int], top: Path, pid: int) -> float:
 
 
 @pytest.mark.soak
-def test_the_journal_costs_less_than_four_times_the_work(cluster: Cluster) -> None:
+def test_the_records_cost_less_than_four_times_the_work(cluster: Cluster) -> None:
     with mounted(mount := Held(cluster, "measured")):
         both = ((cluster.mountpoint, cluster.mounts["mnt"].pid), (mount.path, children(mount.holder)[0]))
         for name, work in WORK.items():

@@ -1,4 +1,4 @@
-"""The files of a state directory, without a mount: the journal's slots, the sockets, the status."""
+"""The files of a state directory, without a mount: the records' slots, the sockets, the status."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.takeover import descriptors, kinds, slots
 from keelfs.fuseclient.takeover.holder import Holder, Plan
-from keelfs.fuseclient.takeover.journal import JOURNAL_FILE, open_journal
+from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
 from keelfs.fuseclient.takeover.slots import Damaged, Slots
 from keelfs.fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
 
@@ -27,65 +27,65 @@ def contents(path: Path) -> list[tuple[int, bytes, bytes]]:
 def test_records_of_every_size_come_back_in_order(tmp_path: Path) -> None:
     sizes = [1 << 20, 0, *(17 * 2**k + more for k in (3, 4, 8, 15) for more in (-26, -25, -24))]
     wanted = [(1 + at, b"head", os.urandom(size)) for at, size in enumerate(sizes)]
-    with contextlib.closing(Slots(tmp_path / "j")) as journal:
+    with contextlib.closing(Slots(tmp_path / "j")) as file:
         for kind, head, data in wanted:
-            journal.drop(journal.put(99, journal.next_order(), b"", bytes(len(data))))
-            journal.put(kind, journal.next_order(), head, data)
+            file.drop(file.put(99, file.next_order(), b"", bytes(len(data))))
+            file.put(kind, file.next_order(), head, data)
     assert contents(tmp_path / "j") == wanted
 
 
 def test_a_trimmed_slab_serves_another_size(tmp_path: Path) -> None:
-    with contextlib.closing(Slots(tmp_path / "j")) as journal:
-        for slot in [journal.put(1, 1, b"", b"\xff" * (1 << 20)) for _ in range(10)]:
-            journal.drop(slot)
-        journal.trim()
+    with contextlib.closing(Slots(tmp_path / "j")) as file:
+        for slot in [file.put(1, 1, b"", b"\xff" * (1 << 20)) for _ in range(10)]:
+            file.drop(slot)
+        file.trim()
         assert (tmp_path / "j").stat().st_blocks * 512 < 2 << 20
-        journal.put(2, 2, b"small")
+        file.put(2, 2, b"small")
     assert contents(tmp_path / "j") == [(2, b"small", b"")]
 
 
-def test_a_full_journal_is_whole_again_when_the_missing_records_are_dropped(
+def test_a_full_file_is_whole_again_when_the_missing_records_are_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_space(*_: int) -> None:
         raise OSError("no space")
 
-    with contextlib.closing(Slots(tmp_path / "j")) as journal:
-        journal.put(1, 1, b"kept")
+    with contextlib.closing(Slots(tmp_path / "j")) as file:
+        file.put(1, 1, b"kept")
         monkeypatch.setattr(os, "posix_fallocate", no_space)
-        missing = journal.put(2, 2, b"", bytes(5000))
+        missing = file.put(2, 2, b"", bytes(5000))
         with pytest.raises(Damaged, match="no room"):
             contents(tmp_path / "j")
-        journal.drop(missing)
+        file.drop(missing)
     assert contents(tmp_path / "j") == [(1, b"kept", b"")]
 
 
 @pytest.mark.parametrize("at", range(0, 28, 3))
 def test_a_changed_record_is_damage(tmp_path: Path, at: int) -> None:
-    with contextlib.closing(Slots(tmp_path / "j")) as journal:
-        slot = journal.put(1, 1, b"head", b"data")
+    with contextlib.closing(Slots(tmp_path / "j")) as file:
+        slot = file.put(1, 1, b"head", b"data")
     with (tmp_path / "j").open("r+b") as file:
         os.pwrite(file.fileno(), b"\x55", slot + at)
     with pytest.raises(Damaged):
         contents(tmp_path / "j")
 
 
-def test_a_journal_of_another_format_is_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_of_another_format_are_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
         later.setattr(slots, "FORMAT_VERSION", slots.FORMAT_VERSION + 1)
-        Slots(tmp_path / JOURNAL_FILE).close()
+        Slots(tmp_path / RECORDS_FILE).close()
     for _ in range(2):
         with pytest.raises(ClientError, match="the release that wrote it"):
-            open_journal(tmp_path, continues=True)
+            open_records(tmp_path, continues=True)
 
 
 @pytest.mark.parametrize(("kind", "is_lost"), [(kinds.OPTIONAL, False), (kinds.OPTIONAL - 1, True)])
 def test_only_optional_records_of_a_later_release_are_ignored(tmp_path: Path, kind: int, is_lost: bool) -> None:
-    with contextlib.closing(Slots(tmp_path / JOURNAL_FILE)) as later:
+    with contextlib.closing(Slots(tmp_path / RECORDS_FILE)) as later:
         later.put(kind, 1, b"new")
-    journal = open_journal(tmp_path, continues=True)
-    journal.slots.close()
-    assert (journal.changes.loss_slot is not None) == is_lost
+    records = open_records(tmp_path, continues=True)
+    records.slots.close()
+    assert (records.changes.loss_slot is not None) == is_lost
 
 
 def test_only_a_fuse_descriptor_is_fetched_and_no_link_is_followed(tmp_path: Path) -> None:

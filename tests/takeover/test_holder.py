@@ -176,7 +176,7 @@ def test_an_old_kernel_fails_only_the_requests_in_hand(cluster: Cluster, monkeyp
 
 
 @pytest.mark.parametrize("damage", ["truncated", pytest.param("missing", marks=pytest.mark.soak)])
-def test_a_damaged_journal_costs_unsaved_data_and_says_so(cluster: Cluster, damage: str) -> None:
+def test_damaged_records_cost_unsaved_data_and_say_so(cluster: Cluster, damage: str) -> None:
     mount = Held(cluster, damage)
     with mounted(mount):
         (cluster.mountpoint / f"{damage}-saved").write_bytes(b"saved")
@@ -184,7 +184,7 @@ def test_a_damaged_journal_costs_unsaved_data_and_says_so(cluster: Cluster, dama
         writer = os.open(mount.path / f"{damage}-lost", os.O_CREAT | os.O_WRONLY)
         os.write(writer, b"lost")
         with mount.pause():
-            os.truncate(mount.state / "journal", 100) if damage == "truncated" else (mount.state / "journal").unlink()
+            os.truncate(mount.state / "records", 100) if damage == "truncated" else (mount.state / "records").unlink()
         assert os.read(reader, 10) == b"saved"
         for call in (lambda: os.fsync(writer), lambda: os.write(writer, b"more")):
             with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):

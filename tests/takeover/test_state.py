@@ -104,12 +104,12 @@ def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
                 assert os.pread(file.fileno(), 3, 0) == b"new"
 
 
-def test_the_journal_stays_small_while_much_is_written(held: Held) -> None:
+def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
     block, largest = os.urandom(1 << 20), 0
     with (held.path / "large").open("wb", buffering=0) as file:
         for number in range(100):
             file.write(block)
-            largest = max(largest, (held.state / "journal").stat().st_blocks * 512)
+            largest = max(largest, (held.state / "records").stat().st_blocks * 512)
             if number == 60:
                 held.crash()
     assert largest < 48 << 20

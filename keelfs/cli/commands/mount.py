@@ -94,7 +94,7 @@ class TakeoverOptions:
     takeover: Annotated[
         bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
     ] = False
-    state_dir: Annotated[str, typer.Option(help="Directory of the takeover journal; implies --takeover.")] = ""
+    state_dir: Annotated[str, typer.Option(help="Directory of the takeover records; implies --takeover.")] = ""
     attach: Annotated[
         bool, typer.Option("--attach", help="Serve a mount that another process has made; needs --state-dir.")
     ] = False

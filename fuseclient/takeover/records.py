@@ -1,4 +1,4 @@
-"""The takeover journal of a mount: what a worker knows, and its successor cannot learn from the kernel or the servers.
+"""The takeover records of a mount: what a worker knows, and its successor cannot learn from the kernel or the servers.
 
     requests.py   outcomes of the kernel's unanswered requests        changes.py   the session, and its unanswered changes
     writes.py     written data that is not committed                  here         open files and locks
@@ -26,7 +26,7 @@ from keelfs.fuseclient.takeover.requests import Requests
 from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
 from keelfs.fuseclient.takeover.writes import Writes
 
-JOURNAL_FILE: Final = "journal"
+RECORDS_FILE: Final = "records"
 
 _log = get_logger(__name__)
 
@@ -39,8 +39,8 @@ class OpenHandle(NamedTuple):
     slot: int
 
 
-class Journal:
-    """Implements LockLog (files/locks.py). Create it with `open_journal`."""
+class TakeoverRecords:
+    """Implements LockLog (files/locks.py). Create it with `open_records`."""
 
     def __init__(self, slots: Slots) -> None:
         """Raises Damaged."""
@@ -159,10 +159,10 @@ class Journal:
             self.slots.drop(self.waits.pop(seq))
 
 
-def open_journal(directory: Path, *, continues: bool) -> Journal:
-    """The journal in a state directory. `continues`: an earlier worker has served the mount, so there must be one. If it cannot
-    be used, the mount goes on with a new one, and reports the loss to programs. Raises ClientError."""
-    path = directory / JOURNAL_FILE
+def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
+    """The records in a state directory. `continues`: an earlier worker has served the mount, so they must exist. If they
+    cannot be used, the mount goes on with new ones, and reports the loss to programs. Raises ClientError."""
+    path = directory / RECORDS_FILE
     try:
         if not continues:
             path.unlink(missing_ok=True)
@@ -172,21 +172,21 @@ def open_journal(directory: Path, *, continues: bool) -> Journal:
                 raise Damaged("it is missing")
             return _read(path)
         except Damaged as damage:
-            _log.error("the takeover journal cannot be used; unsynced changes and locks are lost", why=str(damage))
+            _log.error("the takeover records cannot be used; unsynced changes and locks are lost", why=str(damage))
         draft = path.with_suffix(".next")
         draft.unlink(missing_ok=True)
-        journal = _read(draft)
-        journal.changes.note_loss()
+        records = _read(draft)
+        records.changes.note_loss()
         draft.replace(path)
     except OSError as error:
-        raise ClientError(f"cannot use the takeover journal {path}: {error.strerror}") from error
-    return journal
+        raise ClientError(f"cannot use the takeover records {path}: {error.strerror}") from error
+    return records
 
 
-def _read(path: Path) -> Journal:
+def _read(path: Path) -> TakeoverRecords:
     slots = Slots(path)
     try:
-        return Journal(slots)
+        return TakeoverRecords(slots)
     except Damaged:
         slots.close()
         raise
