@@ -193,9 +193,9 @@ async def _serve_parts(
         is_proven=worker is not None and worker.is_proven,
         write_log=None if worker is None else worker.records.writes.file,
     )
-    store, data, room, keyring = parts
+    store, data, reservation, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
-    files = _file_system(config, options, meta, data, room)
+    files = _file_system(config, options, meta, data, reservation)
     open_shelter(
         meta, data, files, str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket)
     )
@@ -236,7 +236,7 @@ async def _start_statistics(
     statistics = None
     if config.statistics:
         store.meter = StoreMeter()
-        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.known.dirs, files.io.shelter)
+        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, files.io.shelter)
         stack.callback(Reporter(statistics).close)
         await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))
     for exporter in config.exporters:
@@ -287,7 +287,11 @@ def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
 
 
 def _file_system(
-    config: MountConfig, options: kernel_mount.MountOptions, meta: MetaClient, data: StoreDataPath, room: QuotaReservation
+    config: MountConfig,
+    options: kernel_mount.MountOptions,
+    meta: MetaClient,
+    data: StoreDataPath,
+    reservation: QuotaReservation,
 ) -> FileSystem:
     # The kernel lets root use any cached name. With squashing, no names are cached, so that every lookup comes here.
     squashed, strong = config.squash.who != "none", config.consistency == "strong"
@@ -302,7 +306,7 @@ def _file_system(
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),
     )
-    return FileSystem(meta, data, chosen, room=room)
+    return FileSystem(meta, data, chosen, reservation=reservation)
 
 
 class Driver(Protocol):

@@ -47,10 +47,10 @@ class PassthroughCalls(OperationsWrapper):
         self._handles = copies.handles
         self._in_use = copies.in_use
         self._io = files.io
-        self._known = files.known
+        self._cache = files.cache
         self._read_bytes: Recent[int, int] = Recent(_COUNTED_MAX)
-        files.known.meta.events.in_effect.subscribe(self._in_effect)
-        files.known.meta.events.reset.subscribe(self._reset)
+        files.cache.meta.events.in_effect.subscribe(self._in_effect)
+        files.cache.meta.events.reset.subscribe(self._reset)
 
     # open and close
 
@@ -86,7 +86,7 @@ class PassthroughCalls(OperationsWrapper):
         if backing and flags & os.O_ACCMODE == os.O_RDWR:
             if copy is None:
                 raise FsError(errno.EIO, "the passthrough copy is lost, and writes through a mapping would be lost too")
-            if self._known.files[ino].fixed or self._io.terms is not None:  # a mapping would overwrite the copy unasked
+            if self._cache.files[ino].fixed or self._io.terms is not None:  # a mapping would overwrite the copy unasked
                 raise FsError(errno.EPERM, "the file is append-only, and its passthrough copy is in use; open it with O_WRONLY")
             await copy.expose()
         is_current = copy is not None and await copy.caught_up()
@@ -100,8 +100,8 @@ class PassthroughCalls(OperationsWrapper):
         self._handles.remove(ino, fh)
         if ino in self._in_use:
             self._copies.tend(self._in_use[ino])
-        elif (count := self._read_bytes.get(ino) or 0) >= FILE_BYTES_MIN and ino in self._known.files:
-            size = self._known.files[ino].data.size
+        elif (count := self._read_bytes.get(ino) or 0) >= FILE_BYTES_MIN and ino in self._cache.files:
+            size = self._cache.files[ino].data.size
             if count >= size:
                 self._read_bytes.drop(ino)
                 self._copies.was_read(ino, size)
@@ -147,7 +147,7 @@ class PassthroughCalls(OperationsWrapper):
         return count
 
     def _size(self, ino: int) -> int:
-        file = self._known.files.get(ino)
+        file = self._cache.files.get(ino)
         return 0 if file is None else file.data.size
 
     def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]:

@@ -172,7 +172,7 @@ class Copies:
             del self._making[ino]
 
     async def _fill(self, ino: int, is_warmed: bool) -> bool:
-        file = self._parts.known.files[ino]
+        file = self._parts.cache.files[ino]
         size = file.data.size
         if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino) or self._is_written(ino):
             return False
@@ -200,7 +200,7 @@ class Copies:
         return self.table.get(ino) is copy
 
     def _is_written(self, ino: int) -> bool:
-        return self.handles.has_writers(ino) or self._parts.known.files[ino].dirty
+        return self.handles.has_writers(ino) or self._parts.cache.files[ino].dirty
 
     def _register(self, local: CopyFile) -> int:
         with local.for_kernel() as fd:
@@ -257,7 +257,7 @@ class Copies:
         if copy is None or not copy.is_filled:
             return None
         is_current = await copy.caught_up()
-        if not copy.is_in_use and (not is_current or self._parts.known.files[ino].dirty):
+        if not copy.is_in_use and (not is_current or self._parts.cache.files[ino].dirty):
             self.drop(copy)
         copy.used_s = self._clock()
         return copy if is_current and self.table.get(ino) is copy else None
@@ -270,7 +270,7 @@ class Copies:
         """Start the work that a copy in use needs, or notice that it is no longer in use."""
         ino, local = copy.ino, copy.local
         if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
-            if copy.record.digest == CHANGING or self._parts.known.files[ino].gone:
+            if copy.record.digest == CHANGING or self._parts.cache.files[ino].gone:
                 self.drop(copy)
             elif not copy.is_busy:
                 del self.in_use[ino]

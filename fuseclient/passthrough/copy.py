@@ -62,7 +62,7 @@ class _NoRoom(FsError):
 class Parts:
     """The parts of a mount that all its copies use."""
 
-    known: MetadataCache
+    cache: MetadataCache
     io: FileIo
     slices: MetaSliceService
     records: PassthroughNotes
@@ -127,7 +127,7 @@ class Copy:
 
     @property
     def _file(self) -> OpenFile:
-        return self._parts.known.files[self.ino]
+        return self._parts.cache.files[self.ino]
 
     @property
     def _is_damaged(self) -> bool:
@@ -208,20 +208,20 @@ class Copy:
         raise FsError(errno.EAGAIN, "the file changes faster than it can be copied")
 
     def _require_open(self) -> None:
-        if self._is_closed or self.ino not in self._parts.known.files:
+        if self._is_closed or self.ino not in self._parts.cache.files:
             raise FsError(errno.ECANCELED, "the copy is no longer needed")
 
     async def _compare(self) -> bool:
         """Find the ranges that the copy lacks. False: the file changed meanwhile."""
-        known = self._parts.known
+        cache = self._parts.cache
         if self._file.stale:
-            tick = known.attrs.tick
-            known.learn((await known.meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr, tick)
+            tick = cache.attrs.tick
+            cache.learn((await cache.meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr, tick)
             self._require_open()
         if self._file.data.version != self._version:
-            tick = known.attrs.tick
+            tick = cache.attrs.tick
             attr, layout = await read_layout(self._parts.slices, self.ino)
-            known.learn(attr.raw, tick)
+            cache.learn(attr.raw, tick)
             self._require_open()
             if layout is None:
                 return False

@@ -73,7 +73,7 @@ def _open(records: TakeoverRecords, worker: WorkerSession, files: FileSystem, at
         handles[handle.ino].add(fh)
     for key, locked in records.locks.items():
         handles.get(key.ino, set()).update(locked)
-    opened = [files.io.adopt(files.known.learn(raw, files.known.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
+    opened = [files.io.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in records.inherited_locks:
         files.locks.adopt(key, fh)
     if worker.session.id != worker.inherited_id:  # these files were not open yet when the session ended

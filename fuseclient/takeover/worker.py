@@ -142,9 +142,9 @@ class Worker:
         records.writes.store = data.store
         records.writes.bytes_max = min(records.writes.bytes_max, dirty_bytes_max)
         files.locks.log = records
-        self._session.repeated.drop_caches = files.known.forget_all
+        self._session.repeated.drop_caches = files.cache.forget_all
         # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
-        files.known.handles.begin_at(time.monotonic_ns() // 1000, above=max(records.handles, default=0))
+        files.cache.handles.begin_at(time.monotonic_ns() // 1000, above=max(records.handles, default=0))
         if self.continues:
             await recover(records, self._session, files)
 
@@ -165,7 +165,7 @@ class Worker:
         driver = RecordingDriver(
             connection,
             operations,
-            self._files.known,
+            self._files.cache,
             chosen,
             self.records,
             unmount=mounted.unmount if is_owner else None,

@@ -196,7 +196,7 @@ class AsyncFile:
                 count = await handle.write_once(offset, rest[:_PART_BYTES], kill_privileges=self._kills_privileges)
                 offset, rest = offset + count, rest[count:]
                 if not rest:
-                    return handle.files.known.files[self.ino].data.size if self.flags & os.O_APPEND else offset
+                    return handle.files.cache.files[self.ino].data.size if self.flags & os.O_APPEND else offset
                 await asyncio.sleep(0)
 
     @on_loop

@@ -43,7 +43,7 @@ class Client:
             atime=NOATIME if self.is_read_only else RELATIME,
             acl=meta.settings.acl,
         )
-        self.files = FileSystem(meta, parts.data, options, room=parts.room)
+        self.files = FileSystem(meta, parts.data, options, reservation=parts.reservation)
         #: What ACLs have allowed, by encoded attributes, caller and mask. A change of an ACL changes the attributes.
         self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
 

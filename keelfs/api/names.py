@@ -65,7 +65,7 @@ async def _open_existing(paths: Paths, place: Place, flags: int) -> int:
     if wanted & os.W_OK:
         paths.require_writable()
     await paths.require(attr, wanted)
-    paths.files.known.pages.drop(attr.ino)  # or the file system assumes that no read follows
+    paths.files.cache.pages.drop(attr.ino)  # or the file system assumes that no read follows
     return (await paths.files.io.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
 
 

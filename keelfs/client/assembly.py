@@ -84,7 +84,7 @@ class ClientConfig:
 class DataParts(NamedTuple):
     store: VolumeStore
     data: StoreDataPath
-    room: QuotaReservation
+    reservation: QuotaReservation
     keyring: Keyring
 
 
@@ -118,14 +118,14 @@ async def start_data_path(
     else:
         store = await open_store(meta, prefix, None if read_only else owner_id)
     stack.callback(store.close)
-    room = QuotaReservation(meta)
-    data = await _data_path(config, meta, store, stack, room, keyring.codec, place, is_proven, write_log)
-    return DataParts(store, data, room, keyring)
+    reservation = QuotaReservation(meta)
+    data = await _data_path(config, meta, store, stack, reservation, keyring.codec, place, is_proven, write_log)
+    return DataParts(store, data, reservation, keyring)
 
 
 def open_shelter(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None) -> Shelter:
     """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see Shelter."""
-    shelter = files.io.shelter = Shelter(meta, data, files.io, files.known.dirs, top, listing)
+    shelter = files.io.shelter = Shelter(meta, data, files.io, files.cache.dirs, top, listing)
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(shelter)
     return shelter
@@ -227,7 +227,7 @@ async def _data_path(
     meta: MetaClient,
     store: VolumeStore,
     stack: contextlib.AsyncExitStack,
-    room: QuotaReservation,
+    reservation: QuotaReservation,
     codec: Codec,
     place: str,
     is_proven: bool,
@@ -252,7 +252,7 @@ async def _data_path(
     group = await _join_group(config, meta, store, settings, cache, stack, place, is_proven)
     data = StoreDataPath(
         store,
-        MetaSliceService(meta, room),
+        MetaSliceService(meta, reservation),
         settings,
         cache=cache,
         urls=store.urls,

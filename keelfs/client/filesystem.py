@@ -5,7 +5,7 @@
     io          file_io.py         create, open, read, write
     locks       locks.py           locks between mounts; flush and release, which give them up
     listings    listings.py        opendir, readdir
-    known       metadata_cache.py  the caches that they share
+    cache       metadata_cache.py  the caches that they share
 
 Callers use the parts directly, as in `files.io.read`. Only what needs several parts, such as fsync, is a method here.
 """
@@ -61,11 +61,11 @@ class Options:
 DEFAULTS: Final = Options()
 
 
-def _caches(meta: MetaApi, data: DataPath, room: QuotaReservation | None, options: Options) -> MetadataCache:
+def _caches(meta: MetaApi, data: DataPath, reservation: QuotaReservation | None, options: Options) -> MetadataCache:
     return MetadataCache(
         meta,
         data,
-        room,
+        reservation,
         attrs_max=options.attrs_max,
         entries_max=options.entries_max,
         huge=options.huge_directory,
@@ -83,7 +83,7 @@ class LocalCopies(Protocol):
 
 
 class FileSystem:
-    """Implements Operations. Create it on the event loop that makes all calls. `room`: the quota that data commits draw on."""
+    """Implements Operations. Create it on the event loop that makes all calls. `reservation`: the quota that data commits draw on."""
 
     has_lost = False
     copies: LocalCopies | None = None  # with passthrough
@@ -95,33 +95,33 @@ class FileSystem:
         options: Options = DEFAULTS,
         *,
         clock: Callable[[], float] = time.monotonic,
-        room: QuotaReservation | None = None,
+        reservation: QuotaReservation | None = None,
     ) -> None:
         self.root = meta.root
         self.acl = options.acl
         self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.negative_ttl_s, options.attr_ttl_s
         self._data = data
-        known = self.known = _caches(meta, data, room, options)
-        times = self._times = AccessTimes(known, options.atime)
-        self.listings = Listings(known, times, clock, options.page_entries)
-        self.names = Namespace(known, self.listings)
-        self.io = FileIo(known, self.names, times)
-        self.locks = Locks(known, self.io)
-        self._idle = IdleChanges(known, 0 if options.strong else UNTOLD_MAX)
-        self.attributes = Attributes(known, self.io, self._idle, clock, options.acl)
+        cache = self.cache = _caches(meta, data, reservation, options)
+        times = self._times = AccessTimes(cache, options.atime)
+        self.listings = Listings(cache, times, clock, options.page_entries)
+        self.names = Namespace(cache, self.listings)
+        self.io = FileIo(cache, self.names, times)
+        self.locks = Locks(cache, self.io)
+        self._idle = IdleChanges(cache, 0 if options.strong else UNTOLD_MAX)
+        self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
         self.check_lease = meta.check_lease
         meta.events.reset.subscribe(self.reset)
-        known.always_asks = self._is_strong = options.strong
+        cache.always_asks = self._is_strong = options.strong
         self._is_uncached = False
         self._follow_right_to_cache()
 
     def _follow_right_to_cache(self) -> None:
-        known = self.known
-        if known.meta.attachment.uncached != self._is_uncached:
-            self._is_uncached = known.meta.attachment.uncached
-            known.always_asks = self._is_strong or self._is_uncached
-            if known.kernel is not None:
-                known.kernel.allow_caching(not self._is_uncached)
+        cache = self.cache
+        if cache.meta.attachment.uncached != self._is_uncached:
+            self._is_uncached = cache.meta.attachment.uncached
+            cache.always_asks = self._is_strong or self._is_uncached
+            if cache.kernel is not None:
+                cache.kernel.allow_caching(not self._is_uncached)
 
     def set_sync(self, sync: bool) -> None:
         """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
@@ -133,19 +133,19 @@ class FileSystem:
         self._idle.restricted = terms.restricts
 
     def attach_kernel(self, cache: KernelCache) -> None:
-        self.known.kernel = cache
+        self.cache.kernel = cache
         if self._is_uncached:
             cache.allow_caching(False)
 
     def looks_again(self, pid: int) -> None:
-        self.known.again.expect(pid)
+        self.cache.again.expect(pid)
 
     def is_cut_off(self) -> bool:
-        return not self.known.meta.connected
+        return not self.cache.meta.connected
 
     def forget(self, inodes: Sequence[int]) -> None:
         """The kernel has dropped these inodes and their pages."""
-        pages, former = self.known.pages, self.known.attrs.former
+        pages, former = self.cache.pages, self.cache.attrs.former
         for ino in inodes:
             pages.drop(ino)
             former.drop(ino)
@@ -173,14 +173,14 @@ class FileSystem:
     def _durably(self, ino: int, telling: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
         """Wait for both, and until the metadata service has everything."""
         if telling is None and storing is None:
-            return self.known.meta.settled(ino)
+            return self.cache.meta.settled(ino)
         return self._settle(ino, telling, storing)
 
     async def _settle(self, ino: int, *first: Awaitable[object] | None) -> None:
         for one in first:
             if one is not None:
                 await one
-        settled = self.known.meta.settled(ino)
+        settled = self.cache.meta.settled(ino)
         if settled is not None:
             await settled
 
@@ -188,9 +188,9 @@ class FileSystem:
         """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
         self._times.close()
         self._idle.tell()
-        await self.known.settled()
+        await self.cache.settled()
         self.has_lost |= bool(await self._data.close())
-        await self.known.settled()
+        await self.cache.settled()
         try:
             await self._settle(self.root)
         except FsError:  # logged when it happened
@@ -199,15 +199,15 @@ class FileSystem:
     def reset(self, reason: str) -> None:
         """Drop what the end of a stream or a session has made invalid. `reason`: see session/events.py."""
         self.io.denied = reason == DENIED
-        self.known.forget_all()
-        self.known.room.reset(reason)
+        self.cache.forget_all()
+        self.cache.reservation.reset(reason)
         if reason in (DORMANT, EXPIRED):
-            self.known.again.session_ended()
+            self.cache.again.session_ended()
             self.locks.session_ended()
             self.io.session_ended(wakes=reason == DORMANT)
         else:
             self.locks.stream_lost()
-            self.known.late_holds.report()
+            self.cache.late_holds.report()
         if reason == RECONNECTED:
             self._follow_right_to_cache()
-            self.known.reconnected()
+            self.cache.reconnected()

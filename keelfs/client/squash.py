@@ -55,7 +55,7 @@ class SquashedCalls(OperationsWrapper):
     def __init__(self, files: FileSystem, squash: Squash) -> None:
         super().__init__(files)
         self._files = files
-        self._known = files.known
+        self._cache = files.cache
         self._maps = squash.maps
         self._anon = squash.anon
         self._theirs: set[int] = set()  # handles that a mapped caller opened
@@ -72,7 +72,7 @@ class SquashedCalls(OperationsWrapper):
 
     async def _require(self, ino: int, mask: int) -> None:
         """Raise EACCES unless anon has all permissions in `mask`."""
-        await self._known.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred_of(self._anon))))
+        await self._cache.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred_of(self._anon))))
 
     # names
 
@@ -81,15 +81,15 @@ class SquashedCalls(OperationsWrapper):
 
     async def _checked_lookup(self, parent: int, name: bytes) -> Attr | None:
         """Ask the server, which checks anon's permissions: the cache holds answers for other callers."""
-        tick = self._known.attrs.tick
+        tick = self._cache.attrs.tick
         request = pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=cred_of(self._anon)))
         try:
-            response = await self._known.meta.read(request)
+            response = await self._cache.meta.read(request)
         except FsError as error:
             if error.errno == errno.ENOENT:
                 return None
             raise
-        return self._known.local(self._known.learn(response.attr, tick))
+        return self._cache.local(self._cache.learn(response.attr, tick))
 
     def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]:
         return self._checked_opendir(ino) if self._maps(caller) else self._files.listings.opendir(ino, caller)

@@ -33,14 +33,18 @@ class _AtOnce(Executor):
         return future
 
 
-def data_path(meta: LocalMeta, room: QuotaReservation | None = None) -> StoreDataPath:
-    return StoreDataPath(MemoryStore(), MetaSliceService(meta, room), DataSettings("vol"), threads=_AtOnce())
+def data_path(meta: LocalMeta, reservation: QuotaReservation | None = None) -> StoreDataPath:
+    return StoreDataPath(MemoryStore(), MetaSliceService(meta, reservation), DataSettings("vol"), threads=_AtOnce())
 
 
 def mount(
-    meta: LocalMeta, *, clock: Callable[[], float] = time.monotonic, room: QuotaReservation | None = None, **options: object
+    meta: LocalMeta,
+    *,
+    clock: Callable[[], float] = time.monotonic,
+    reservation: QuotaReservation | None = None,
+    **options: object,
 ) -> FileSystem:
-    return FileSystem(meta, data_path(meta, room), Options(**options), clock=clock, room=room)
+    return FileSystem(meta, data_path(meta, reservation), Options(**options), clock=clock, reservation=reservation)
 
 
 class Kernel:

@@ -37,7 +37,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         await made.two.write("f", OLD)
         assert await made.one.read("f") == OLD
         await until(lambda: not len(made.harness.server.leader_state.tables.open_files))
-        made.one.fs.known.late_holds._after_s = 3600
+        made.one.fs.cache.late_holds._after_s = 3600
         yield made
 
 
@@ -50,7 +50,7 @@ async def cached_open(both: Scene) -> tuple[int, int]:
 
 async def assert_survives(both: Scene, ino: int, fh: int) -> None:
     """The file is not reaped with a file that is removed later, but when it is closed."""
-    store, late = both.harness.server.store, both.one.fs.known.late_holds
+    store, late = both.harness.server.store, both.one.fs.cache.late_holds
     await both.two.write("later")
     later = await both.two.ino("later")
     await both.two.unlink("later")
@@ -68,8 +68,8 @@ async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) ->
 
 async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
     await both.two.write("g", NEW)
-    service, source, _, settings = both.one.fs.known.data.for_warming()
-    await Blocks(service, source, settings, both.one.fs.known).of(await both.one.ino("g"), 0)
+    service, source, _, settings = both.one.fs.cache.data.for_warming()
+    await Blocks(service, source, settings, both.one.fs.cache).of(await both.one.ino("g"), 0)
     with mock.patch.object(both.one.meta, "read", side_effect=AssertionError):
         assert await both.one.read("g") == NEW
 
@@ -156,7 +156,7 @@ async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
     leader = both.harness.server.leader_state
     await until(lambda: not leader.tables.acknowledgements.unfinished)
     assert leader.tables.open_files.held(ino)
-    await both.one.fs.known.late_holds.reported()
+    await both.one.fs.cache.late_holds.reported()
     assert await read(both.one.fs, ino, fh, 0, 1 << 20) == OLD
     await close(both.one.fs, ino, fh)
 

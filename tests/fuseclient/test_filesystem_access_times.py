@@ -116,7 +116,7 @@ async def test_a_listing_counts(fs: FileSystem, meta: LocalMeta) -> None:
 async def test_a_full_batch_goes_at_once(fs: FileSystem, meta: LocalMeta) -> None:
     for ino in range(1000, 1000 + BATCH_MAX + 1):
         fs._times.note(ino)
-    await fs.known.settled()
+    await fs.cache.settled()
     assert noted(meta) == BATCH_MAX
     assert await reads(fs, meta) == 1
 
@@ -139,10 +139,10 @@ async def test_an_open_on_trust(meta: LocalMeta) -> None:
         meta.holding = False
         meta.deliver()
         opened = await task
-        await fs.known.settled()
+        await fs.cache.settled()
         assert meta.holds[ino] == 1
         fs.locks.release(ino, opened.fh)
-        await fs.known.settled()
+        await fs.cache.settled()
         assert not meta.holds
         return waited
 
@@ -164,7 +164,7 @@ async def test_only_opens_on_trust_that_last_are_held(meta: LocalMeta, monkeypat
     fs.locks.release(ino, (await fs.io.open(ino, os.O_RDONLY, USER)).fh)
     opened = await fs.io.open(ino, os.O_RDONLY, USER)
     await until(lambda: asked)
-    await fs.known.settled()
+    await fs.cache.settled()
     assert (len(asked), meta.holds[ino]) == (1, 1)
     fs.locks.release(ino, opened.fh)
     assert not meta.holds
@@ -188,8 +188,8 @@ async def test_an_open_on_trust_of_what_is_gone(meta: LocalMeta) -> None:
     await answer(fs.attributes.getattr(ROOT, None))  # takes the release along
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"f"), told=False)
     opened = await answer(fs.io.open(ino, os.O_RDONLY, USER))
-    await fs.known.settled()
-    assert fs.known.files[ino].stale
+    await fs.cache.settled()
+    assert fs.cache.files[ino].stale
     fs.locks.release(ino, opened.fh)
     assert not meta.holds
 

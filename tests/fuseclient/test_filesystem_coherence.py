@@ -65,7 +65,7 @@ async def test_after_a_reset_the_kernel_asks_again_for_what_it_would_keep_for_lo
         meta.reset("expired")
         assert (kernel.inodes, kernel.entries) == ([], []), "there is nobody to ask yet"
         meta.reset("reconnected")
-        await fs.known.settled()
+        await fs.cache.settled()
         assert ((ino, False) in kernel.inodes) is told
         assert ((ROOT, b"%d" % ttl_s) in kernel.entries) is told
 
@@ -204,12 +204,12 @@ async def test_the_memory_of_caches_is_bounded(meta: LocalMeta) -> None:
         top = (await fs.names.mkdir(ROOT, b"d%d" % d, 0o755, 0, USER)).ino
         names = [b"n%d" % n for n in range(1000)]
         meta.populate(top, names)
-        fs.known.dirs.drop(top)
+        fs.cache.dirs.drop(top)
         for name in names[:5]:
             await lookup(fs, top, name)
-        await fs.known.settled()
-    assert len(fs.known.attrs) <= 1000
-    assert fs.known.dirs.weight() <= 10_000 + 8192
+        await fs.cache.settled()
+    assert len(fs.cache.attrs) <= 1000
+    assert fs.cache.dirs.weight() <= 10_000 + 8192
     for d in range(20):
         top = meta.path(b"d%d" % d).ino
         assert (await lookup(fs, top, b"n77")).ino == meta.path(b"d%d" % d, b"n77").ino
@@ -235,7 +235,7 @@ async def test_an_own_change_shows_although_many_invalidations_overtook_its_answ
     making = asyncio.ensure_future(fs.names.mkdir(ROOT, b"d", 0o755, 0, USER))
     await asyncio.sleep(0)
     for ino in range(1000, 1001 + MARKS_MAX):
-        fs.known.notified(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
+        fs.cache.notified(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
     meta.holding = False
     meta.deliver()
     await making

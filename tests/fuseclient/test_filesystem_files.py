@@ -36,7 +36,7 @@ async def read(fs: FileSystem, ino: int, fh: int, offset: int = 0, size: int = 1
 async def close(fs: FileSystem, ino: int, fh: int) -> None:
     await answer(fs.locks.flush(ino, fh, 0))
     fs.locks.release(ino, fh)
-    await fs.known.settled()
+    await fs.cache.settled()
 
 
 def times(mtime_ns: int) -> Changes:
@@ -52,7 +52,7 @@ async def test_create_write_close_is_one_create_and_one_commit(fs: FileSystem, m
     assert meta.content(ino) == b"hello"
     assert at_once(fs.attributes.getattr(ino, None)).fields.size == 5
     assert not meta.holds
-    assert not fs.known.files
+    assert not fs.cache.files
 
 
 async def test_closing_what_is_clean_asks_nothing(fs: FileSystem, meta: LocalMeta) -> None:
@@ -118,7 +118,7 @@ async def test_setting_a_time_does_not_wait_for_the_store(
 ) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello", kill=True)
-    file, stored = fs.known.files[ino].data, asyncio.Event()
+    file, stored = fs.cache.files[ino].data, asyncio.Event()
     flush = file.flush
 
     async def slowly() -> Attr | None:
@@ -147,7 +147,7 @@ async def test_a_change_in_the_same_log_entry_as_a_commit_and_after_it_stays(
     """tar: the commit and the chmod were answered with the same version, and the mode from before the chmod was remembered."""
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
-    file, stored, told = fs.known.files[ino].data, asyncio.Event(), asyncio.Event()
+    file, stored, told = fs.cache.files[ino].data, asyncio.Event(), asyncio.Event()
     flush = file.flush
 
     async def slow_to_return() -> Attr | None:
@@ -171,7 +171,7 @@ async def test_a_write_after_the_time_was_set_counts(fs: FileSystem, meta: Local
     ino, fh = await create(fs)
     await fs.attributes.setattr(ino, times(1234 * NS), fh, USER)
     await write(fs, ino, fh, 0, b"hello")
-    written_ns = fs.known.files[ino].data.written_ns
+    written_ns = fs.cache.files[ino].data.written_ns
     assert at_once(fs.attributes.getattr(ino, None)).fields.mtime_s == written_ns // NS
     await close(fs, ino, fh)
     assert meta.inode(ino).mtime_ns == written_ns
@@ -336,7 +336,7 @@ async def test_what_was_dirty_at_release_is_stored_behind(fs: FileSystem, meta: 
     fs.locks.release(ino, fh)  # no flush before: a process that was killed
     assert meta.holds == {ino: 1}
     again = await answer(fs.io.open(ino, os.O_RDONLY, USER))  # meanwhile somebody opens it
-    await fs.known.settled()
+    await fs.cache.settled()
     assert meta.content(ino) == b"hello"
     assert meta.holds[ino]
     fs.locks.release(ino, again.fh)
@@ -359,7 +359,7 @@ async def test_an_expired_session_loses_what_was_dirty_and_says_so_once(fs: File
     clean, clean_fh = await create(fs, b"clean")
     await write(fs, ino, fh, 0, b"lost")
     meta.reset("expired")
-    await fs.known.settled()
+    await fs.cache.settled()
     assert meta.holds == {ino: 1, clean: 1}
     for one in (fh, second.fh):
         with pytest.raises(FsError, match="EIO"):
@@ -388,7 +388,7 @@ async def test_what_an_expired_session_wrote_never_lands_over_what_others_write(
     for one in (flush, later):
         with pytest.raises(FsError, match="EIO"):
             await one
-    await fs.known.settled()
+    await fs.cache.settled()
     assert meta.content(ino) == b"theirs, and longer"
     assert await read(fs, ino, fh) == b"theirs, and longer"
     await close(fs, ino, fh)

@@ -83,7 +83,7 @@ async def test_alone_it_is_told_a_moment_later_with_the_time_that_was_shown(fs: 
 async def test_whoever_asks_the_service_waits_until_it_has_heard(fs: FileSystem, meta: LocalMeta, look: str) -> None:
     ino = meta.path(b"f").ino
     chowned = await fs.attributes.setattr(ino, TO_OWNER, None, BY_ROOT)
-    fs.known.attrs.drop(ino)
+    fs.cache.attrs.drop(ino)
     await answer(member(fs, look)(ino, None))
     assert meta.inode(ino).ctime_ns == times_of(chowned)[2]
 
@@ -179,7 +179,7 @@ async def test_the_commit_of_a_small_file_is_its_utimens(fs: FileSystem, meta: L
     ino, fh = await written(fs, size)
     timed = await fs.attributes.setattr(ino, Changes(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
     assert timed.fields.mtime_s == 5
-    await fs.known.settled()
+    await fs.cache.settled()
     assert (meta.inode(ino).mtime_ns, meta.inode(ino).size) == (5 * NS, size)
     assert (meta.counts["commit_slices"], meta.counts["setattr"]) == (1, setattrs)
     await fs.attributes.setattr(ino, Changes(UID | GID, 0, 0, 0, 0, 0, 0, 0), fh, BY_ROOT)
@@ -192,7 +192,7 @@ async def test_the_commit_of_a_small_file_is_its_utimens(fs: FileSystem, meta: L
 
 async def test_a_commit_that_was_sent_before_has_not_set_the_time(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await written(fs, 10)
-    file = fs.known.files[ino].data
+    file = fs.cache.files[ino].data
     real = file.flush
 
     async def flush() -> object:

@@ -175,7 +175,7 @@ async def test_parents_and_dots(fs: FileSystem, meta: LocalMeta) -> None:
 async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(meta: LocalMeta) -> None:
     fs = mount(meta, page_entries=4096)
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
-    directory = fs.known.dirs.at(top)
+    directory = fs.cache.dirs.at(top)
     from keelfs.client.operations import DirItem
 
     for n in range(100_000):

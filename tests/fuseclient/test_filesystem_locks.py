@@ -102,11 +102,11 @@ async def test_the_last_close_gives_up_what_was_locked_through_the_handle(mount:
     await mount.set(fh, WRITE._replace(owner=8))
     await mount.set(other, FLOCK._replace(type=0, owner=9))
     mount.fs.locks.release(mount.ino, fh)
-    await mount.fs.known.settled()
+    await mount.fs.cache.settled()
     assert sorted(mount.unlocked()) == [(7, 1, 0, LAST), (8, 0, 0, LAST)]
     assert mount.meta.holds[mount.ino] == 2, "the other handle keeps the file"
     mount.fs.locks.release(mount.ino, other)
-    await mount.fs.known.settled()
+    await mount.fs.cache.settled()
     assert len(mount.unlocked()) == 3
     assert mount.meta.holds[mount.ino] == 0
 
@@ -186,7 +186,7 @@ async def test_a_wait_that_lasts_goes_on_after_a_lost_stream(mount: Mount) -> No
     fh = await mount.open()
     task = await mount.waiting(fh)
     mount.meta.reset("reconnected")
-    await mount.fs.known.settled()
+    await mount.fs.cache.settled()
     assert not task.done()
     mount.theirs(F_UNLCK)
     await task
@@ -233,7 +233,7 @@ async def test_a_session_that_ends_takes_locks_and_waits_along(mount: Mount) -> 
     mount.meta.reset("expired")
     with pytest.raises(FsError, match="EIO"):
         await task
-    await mount.fs.known.settled()
+    await mount.fs.cache.settled()
     with pytest.raises(FsError, match="EIO"):
         await mount.set(fh, WRITE)
     await mount.set(fh, WRITE)
@@ -248,7 +248,7 @@ async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
     await mount.set(fh, WRITE)
     await mount.set(fh, FLOCK)
     mount.meta.reset("expired")
-    await mount.fs.known.settled()
+    await mount.fs.cache.settled()
     await mount.flush(fh)
     mount.fs.locks.release(mount.ino, fh)
     assert mount.fs.locks._lost == {}

@@ -142,7 +142,7 @@ class Run:
         self.meta.deliver()
         while self.calls:
             await self.calls.pop()
-        await self.fs.known.settled()
+        await self.fs.cache.settled()
 
     async def check(self) -> None:
         """Lookups, listings and attributes, from the caches as far as they know, against the truth."""

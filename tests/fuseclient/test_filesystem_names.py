@@ -141,7 +141,7 @@ async def test_prefetch_stops_when_nobody_is_interested(meta: LocalMeta) -> None
     meta.populate(ROOT, [b"n%03d" % n for n in range(500)])
     for n in range(3):
         await lookup(fs, ROOT, b"n%03d" % (100 + n))
-    await fs.known.settled()
+    await fs.cache.settled()
     assert 2 <= meta.counts["readdir"] <= 4
     assert (await lookup(fs, ROOT, b"n499")) is not None
 
@@ -155,7 +155,7 @@ async def test_a_huge_directory_still_creates_without_looking(meta: LocalMeta) -
         assert await lookup(fs, top, b"f%d" % n) is None
         await make(fs, top, b"f%d" % n)
     assert meta.reads - reads <= 2  # the filter may be wrong about a name in a thousand
-    assert len(fs.known.dirs.at(top).names) <= 101
+    assert len(fs.cache.dirs.at(top).names) <= 101
     for n in range(0, 500, 7):
         assert (await lookup(fs, top, b"f%d" % n)).ino == meta.path(b"x", b"f%d" % n).ino
     meta.foreign(create=pb.Create(parent=top, name=b"theirs", mode=0o600))

@@ -102,7 +102,7 @@ async def test_an_unlinked_file_is_readable_until_its_close(pair: tuple[FileSyst
     assert await read(one, attr.ino, opened.fh) == b"hello"
     await write(one, attr.ino, opened.fh, 5, b" again")
     await close(one, attr.ino, opened.fh)
-    client = one.known.meta
+    client = one.cache.meta
     await until(lambda: not client.session.held())
 
 

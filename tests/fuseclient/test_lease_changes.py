@@ -51,7 +51,7 @@ class Held:
 async def held() -> Held:
     meta = LocalMeta(leases=True)
     made = Held(meta, mount(meta))
-    meta.router.journal.set_aside_in(open_shelter(meta, made.fs.known.data, made.fs, "/mnt"))
+    meta.router.journal.set_aside_in(open_shelter(meta, made.fs.cache.data, made.fs, "/mnt"))
     made.top = (await made.fs.names.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
     made.file = await make(made.fs, made.top, b"file")
     await made.written()

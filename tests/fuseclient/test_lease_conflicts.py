@@ -305,7 +305,7 @@ async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_j
         await answer(fs.fsync(ino, opened.fh, False))
     with pytest.raises(FsError, match="EIO"):
         await write(fs, ino, opened.fh, 0, MINE)
-    await fs.known.settled()
+    await fs.cache.settled()
     assert await set_aside(both) == {"d/f": MINE}
     assert await both.one.read("d/f") == await both.two.read("d/f") == THEIRS
 

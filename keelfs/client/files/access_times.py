@@ -33,8 +33,8 @@ _DAY_NS: Final = 24 * 3600 * NS
 
 
 class AccessTimes:
-    def __init__(self, known: MetadataCache, policy: str) -> None:
-        self._known = known
+    def __init__(self, cache: MetadataCache, policy: str) -> None:
+        self._cache = cache
         self._strict = policy == STRICTATIME
         self._read: dict[int, None] = {}
         self._last_ns = 0
@@ -49,13 +49,13 @@ class AccessTimes:
         if self._strict:
             return True
         atime, mtime, ctime = times_of(attr)
-        return atime <= mtime or atime <= ctime or self._known.meta.time.now_ns() - atime >= _DAY_NS
+        return atime <= mtime or atime <= ctime or self._cache.meta.time.now_ns() - atime >= _DAY_NS
 
     def note(self, ino: int) -> None:
         """Record that the inode was read."""
-        attrs = self._known.attrs
+        attrs = self._cache.attrs
         attr = attrs.get(ino)
-        self._last_ns = now_ns = self._known.meta.time.now_ns()
+        self._last_ns = now_ns = self._cache.meta.time.now_ns()
         if attr is not None:
             attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
         self._read[ino] = None
@@ -68,18 +68,18 @@ class AccessTimes:
         """The file was read without a READ from the kernel. Only a READ makes the kernel drop its cached access time, so this
         invalidates the attributes."""
         self.note(ino)
-        if self._known.kernel is not None:
-            self._known.kernel.invalidate_inode(ino, data=False)
+        if self._cache.kernel is not None:
+            self._cache.kernel.invalidate_inode(ino, data=False)
 
     def note_unasked_if_due(self, ino: int) -> None:
         """The same, if the cached attributes say that the read counts."""
-        attr = self._known.attrs.get(ino)
+        attr = self._cache.attrs.get(ino)
         if self.counted and attr is not None and self.due(attr):
             self.note_unasked(ino)
 
     def note_if_due(self, ino: int) -> None:
         """The file was read. Note it if the cached attributes say that the read counts."""
-        attr = self._known.attrs.get(ino)
+        attr = self._cache.attrs.get(ino)
         if attr is not None and self.due(attr):
             self.note(ino)
 
@@ -96,7 +96,7 @@ class AccessTimes:
             self._timer = None
         reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
         self._read = {}
-        self._telling.add(self._known.run_in_background(self._tell(reads), "reporting access times"))
+        self._telling.add(self._cache.run_in_background(self._tell(reads), "reporting access times"))
 
     async def _tell(self, reads: pb.NoteReads) -> None:
-        await self._known.meta.change(pb.Request(note_reads=reads))
+        await self._cache.meta.change(pb.Request(note_reads=reads))

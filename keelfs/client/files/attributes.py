@@ -72,11 +72,11 @@ class VirtualXattrs(Protocol):
 class Attributes:
     virtual: VirtualXattrs | None = None  # with warm-up
 
-    def __init__(self, known: MetadataCache, io: FileIo, idle: IdleChanges, clock: Callable[[], float], acl: bool) -> None:
-        self._known = known
-        self._meta = known.meta
-        self._attrs = known.attrs
-        self._files = known.files
+    def __init__(self, cache: MetadataCache, io: FileIo, idle: IdleChanges, clock: Callable[[], float], acl: bool) -> None:
+        self._cache = cache
+        self._meta = cache.meta
+        self._attrs = cache.attrs
+        self._files = cache.files
         self._io = io
         self._idle = idle
         self._clock = clock
@@ -87,16 +87,16 @@ class Attributes:
 
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
         attr = self._attrs.get(ino)
-        if attr is None or self._known.always_asks:
+        if attr is None or self._cache.always_asks:
             asked = self.ask_server(ino)
-            return self._unless_cut_off(asked, lambda: self._known.root_attr) if ino == self._known.root else asked
+            return self._unless_cut_off(asked, lambda: self._cache.root_attr) if ino == self._cache.root else asked
         file = self._files.get(ino)
         return attr if file is None else file.local(attr)
 
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
-        await self.ask_server(self._known.root)
-        await self._ask_statfs(self._known.root)
+        await self.ask_server(self._cache.root)
+        await self._ask_statfs(self._cache.root)
 
     async def _unless_cut_off(self, asked: Coroutine[object, object, T], remembered: Callable[[], T | None]) -> T:
         """Wait for the answer, but return the remembered one if the service is unreachable."""
@@ -122,7 +122,7 @@ class Attributes:
             if error.errno != errno.ENOENT:
                 raise
             return self._removed(ino, error)
-        return self._known.local(self._known.learn(response.attr, tick))
+        return self._cache.local(self._cache.learn(response.attr, tick))
 
     def _removed(self, ino: int, error: FsError) -> Attr:
         """The attributes of a removed directory, for programs that have it open or as working directory.
@@ -135,7 +135,7 @@ class Attributes:
             raise error
         left = without_names(last)
         self._attrs.former.put(ino, left)
-        if is_named(last) and self._known.kernel_is_behind():
+        if is_named(last) and self._cache.kernel_is_behind():
             raise error
         return self._attrs.put(ino, left, self._attrs.tick)
 
@@ -182,7 +182,7 @@ class Attributes:
     async def _send(self, change: pb.SetAttr) -> Attr:
         attr = await self._send_change(pb.Request(setattr=change))
         if change.valid & FATTR_SIZE:
-            self._known.resized(attr)
+            self._cache.resized(attr)
             await self._io.visible(change.ino)
         return attr
 
@@ -190,7 +190,7 @@ class Attributes:
         while True:
             tick = self._attrs.tick
             response = await self._meta.change(request)
-            attr = self._known.learn(response.attr, tick)
+            attr = self._cache.learn(response.attr, tick)
             if not response.count:  # a long file is truncated in several steps
                 return attr
 
@@ -206,7 +206,7 @@ class Attributes:
         request is needed."""
         change = request.setattr
         file.data.mtime_ns = change.mtime_ns
-        storing = self._known.start_now(self._store_meanwhile(file), f"storing the written data of inode {file.ino}")
+        storing = self._cache.start_now(self._store_meanwhile(file), f"storing the written data of inode {file.ino}")
         if change.valid == FATTR_MTIME and (storing is None or file.data.is_inline):
             if storing is not None:
                 await storing
@@ -242,8 +242,8 @@ class Attributes:
         file = self._files.get(ino)
         # Data written before the change belongs to the file, even if the file becomes immutable.
         attr = await (self._send_change(change) if file is None or not file.dirty else self._after_commit(file, change))
-        if self._known.kernel is not None:  # it does not know that this ioctl changes the ctime
-            self._known.kernel.invalidate_inode(ino, data=False)
+        if self._cache.kernel is not None:  # it does not know that this ioctl changes the ctime
+            self._cache.kernel.invalidate_inode(ino, data=False)
         return inode_flags_of(attr)
 
     def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None:
@@ -262,8 +262,8 @@ class Attributes:
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
         attr = self._attrs.get(ino)
-        is_absent = (attr is not None and lacks_xattrs(attr)) or self._known.xattrs.knows(ino, name)
-        if is_absent and not self._known.always_asks:
+        is_absent = (attr is not None and lacks_xattrs(attr)) or self._cache.xattrs.knows(ino, name)
+        if is_absent and not self._cache.always_asks:
             raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
         return self._getxattr(ino, name, caller)
 
@@ -282,7 +282,7 @@ class Attributes:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
                 raise FsError(errno.ENODATA) from error
             if error.errno == errno.ENODATA and self._attrs.fresh(ino, tick) and not name.startswith(_VIRTUAL):
-                self._known.xattrs.note(ino, name)
+                self._cache.xattrs.note(ino, name)
             raise
         return bytes(response.data)
 
@@ -319,9 +319,9 @@ class Attributes:
         try:
             response = await self._meta.change(request)
         finally:
-            self._known.xattrs.drop(ino)
+            self._cache.xattrs.drop(ino)
         if response.attr:
-            self._known.learn(response.attr, tick)
+            self._cache.learn(response.attr, tick)
         else:
             self._attrs.drop(ino)
 
@@ -335,16 +335,16 @@ class Attributes:
         return self._unless_cut_off(self._ask_statfs(ino), lambda: self._remembered_statfs(ino))
 
     def _remembered_statfs(self, ino: int) -> StatFs | None:
-        known = self._statfs.get(ino) or self._statfs.get(self._known.root)
+        known = self._statfs.get(ino) or self._statfs.get(self._cache.root)
         return None if known is None else known[1]
 
     async def _ask_statfs(self, ino: int) -> StatFs:
         try:
             response = await self._meta.read(pb.Request(statfs=pb.StatFs(ino=ino)))
         except FsError as error:
-            if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._known.root:
+            if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._cache.root:
                 raise
-            return await self._ask_statfs(self._known.root)  # a removed working directory still belongs to this volume
+            return await self._ask_statfs(self._cache.root)  # a removed working directory still belongs to this volume
         found = response.statfs
         used = -(-found.bytes_used // BLOCK_BYTES)
         blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)

@@ -60,11 +60,11 @@ _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(self, known: MetadataCache, names: Namespace, times: AccessTimes) -> None:
-        self._late = known.late_holds
+    def __init__(self, cache: MetadataCache, names: Namespace, times: AccessTimes) -> None:
+        self._late = cache.late_holds
         self._late.on_due = self._hold_behind
-        self._cached = known.opens
-        self._known = known
+        self._cached = cache.opens
+        self._cache = cache
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
@@ -72,12 +72,12 @@ class FileIo:
         self.denied = False  # the server denies all access
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
-        self._meta = known.meta
-        self._attrs = known.attrs
-        self._files = known.files
-        self._handles = known.handles
+        self._meta = cache.meta
+        self._attrs = cache.attrs
+        self._files = cache.files
+        self._handles = cache.handles
         self._names = names
-        self._room = known.room
+        self._reservation = cache.reservation
 
     # open and close
 
@@ -111,20 +111,20 @@ class FileIo:
             raise FsError(errno.EPERM)
 
     def _require_mode(self, attr: Attr, flags: int) -> None:
-        if self.terms is not None and not self.terms.allows_open(flags, size_of(self._known.local(attr))):
+        if self.terms is not None and not self.terms.allows_open(flags, size_of(self._cache.local(attr))):
             raise self.terms.wrong_mode()
 
     async def _ask_attr(self, ino: int) -> Attr:
         tick = self._attrs.tick
         response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
-        return self._known.learn(response.attr, tick)
+        return self._cache.learn(response.attr, tick)
 
     async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         """Create a file without a name. Dirty data at its last close is stored only if the file got a name by then."""
         tick = self._attrs.tick
         making = pb.TmpFile(parent=parent, mode=mode, umask=umask, cred=cred_of(caller))
         response = await self._meta.change(pb.Request(tmpfile=making))
-        attr = self._known.learn(response.attr, tick)
+        attr = self._cache.learn(response.attr, tick)
         file = self._opening(attr)
         file.holds += 1
         file.gone = True
@@ -135,7 +135,7 @@ class FileIo:
         if attr is not None and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
             version = data_version_of(attr)
             leased = self._meta.is_leased(ino)
-            if leased and self._known.pages.get(ino) == version:
+            if leased and self._cache.pages.get(ino) == version:
                 return self._open_leased(attr, flags)
             known = None if leased or self._late.removals else self._cached.get(ino)
             if known is not None and known.data_version == version and self._meta.attachment.cached_opens:
@@ -175,14 +175,14 @@ class FileIo:
         self._meta.hold(file.ino)
         file.holds += 1
         file.opens += 1
-        return self._known.run_in_background(self._hold(file), f"holding inode {file.ino} open")
+        return self._cache.run_in_background(self._hold(file), f"holding inode {file.ino} open")
 
     async def _hold(self, file: OpenFile) -> None:
         try:
             tick = self._attrs.tick
             response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
             self._meta.release(file.ino)  # the answer has added a second hold
-            self._known.learn(response.attr, tick)
+            self._cache.learn(response.attr, tick)
         except FsError:
             file.stale = True  # the file is gone; the next read reports it
             raise
@@ -196,7 +196,7 @@ class FileIo:
         known = self._attrs.get(ino)
         reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
         wanted = reads and (known is None or 0 < size_of(known) <= CHUNK_BYTES)
-        if known is not None and self._known.pages.get(ino) == data_version_of(known):
+        if known is not None and self._cache.pages.get(ino) == data_version_of(known):
             wanted = False  # the kernel probably has the pages, and sends no read
         asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
         try:
@@ -208,9 +208,9 @@ class FileIo:
             self._attrs.drop(ino)
             self._meta.release(ino)
             raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
-        attr = self._known.learn(response.attr, tick)
-        if self._known.kernel is not None and (known is None or version_of(known) != version_of(attr)):
-            self._known.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
+        attr = self._cache.learn(response.attr, tick)
+        if self._cache.kernel is not None and (known is None or version_of(known) != version_of(attr)):
+            self._cache.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
         file = self._opening(attr)
         file.holds += 1
         file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
@@ -227,7 +227,7 @@ class FileIo:
         file, asking = self._files.get(ino), (ino, caller.pid)
         if caller is _SYSTEM or (file is not None and file.gone) or self._doubted.get(asking):
             return False
-        if self._known.again.has_found(ino, caller.pid):
+        if self._cache.again.has_found(ino, caller.pid):
             return False  # found by a repeated lookup, which the kernel does only once
         self._doubted.put(asking, True)
         return True
@@ -237,16 +237,16 @@ class FileIo:
         ino = attr.ino
         file = self._files.get(ino)
         if file is None:
-            file = self._files[ino] = OpenFile(ino, self._known.data, attr, attr.version)
+            file = self._files[ino] = OpenFile(ino, self._cache.data, attr, attr.version)
         file.opens += 1
         return file
 
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
         ino = file.ino
         version = data_version_of(attr)
-        keep = self._known.pages.get(ino) == version
+        keep = self._cache.pages.get(ino) == version
         if not keep:
-            self._known.pages.put(ino, version)
+            self._cache.pages.put(ino, version)
         if inode_flags_of(attr) & SYNC_FL:
             flags |= os.O_SYNC
         times = self._times
@@ -268,7 +268,7 @@ class FileIo:
         if file.opens:
             return
         if file.busy or (file.dirty and not file.gone):
-            self._known.run_in_background(self._store_behind(file), f"storing the written data of inode {file.ino}")
+            self._cache.run_in_background(self._store_behind(file), f"storing the written data of inode {file.ino}")
         else:
             self._drop(file)
 
@@ -282,7 +282,7 @@ class FileIo:
     def _drop(self, file: OpenFile) -> None:
         del self._files[file.ino]
         self._late.remove(file)
-        self._room.clean(file.ino)
+        self._reservation.clean(file.ino)
         for _ in range(file.holds):
             self._meta.release(file.ino)
         if file.used is None:
@@ -290,7 +290,7 @@ class FileIo:
         if not self._meta.is_leased(file.ino):
             self._cached.update(file.ino, file.used.version, file.used.first_map)
         if (closing := file.used.close()) is not None:
-            self._known.run_in_background(closing, f"closing inode {file.ino}")
+            self._cache.run_in_background(closing, f"closing inode {file.ino}")
 
     async def handle(self, ino: int, fh: int) -> Handle:
         """Reopen a file whose handle number another process issued."""
@@ -387,7 +387,7 @@ class FileIo:
     async def _refresh(self, file: OpenFile) -> None:
         tick = self._attrs.tick
         response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
-        self._known.learn(response.attr, tick)
+        self._cache.learn(response.attr, tick)
         file.stale = not self._attrs.fresh(file.ino, tick)
 
     # writing
@@ -410,7 +410,7 @@ class FileIo:
                 or (file.stale and self._can_refresh(handle))
                 or file.data.mixes(place := _place(handle, offset), count, handle.append)
                 # It needs more quota than is reserved. This comes last, because `take` uses the reservation up.
-                or (self._room.limited and not self._room.take(file, place, count))
+                or (self._reservation.limited and not self._reservation.take(file, place, count))
             )
             if not is_slow:
                 waiting = self._put(handle, offset, data, kill_priv)
@@ -425,9 +425,9 @@ class FileIo:
     def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
         file = handle.file
         if handle.append and offset != file.data.size:  # the kernel caches the data at `offset`
-            self._known.misplaced(file.ino)
+            self._cache.misplaced(file.ino)
         if handle.only_appends:
-            self._known.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
+            self._cache.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
         offset = _place(handle, offset)
         waiting = file.data.write(offset, data, kill_priv, append=handle.append)
         file.killing = file.killing or kill_priv
@@ -436,21 +436,21 @@ class FileIo:
     async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
         handle = self._handles.files.get(fh) or await self.handle(ino, fh)
         if handle.fenced:
-            self._known.misplaced(ino)
+            self._cache.misplaced(ino)
             raise FsError(errno.EIO, "a lock of this handle was lost, or its file was set aside")
         file = await self._current(ino, fh)
         if file.fixed & IMMUTABLE_FL:
-            self._known.misplaced(ino)
+            self._cache.misplaced(ino)
             raise FsError(errno.EPERM)
         count = len(data)
         async with file.exclusive:
             if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
-                self._known.misplaced(ino)
+                self._cache.misplaced(ino)
                 raise self.terms.wrong_mode()
             if file.data.mixes(_place(handle, offset), count, handle.append):
                 await self.store(file)
-            if self._room.limited and count:
-                count = await self._room.claim(file, _place(handle, offset), count)
+            if self._reservation.limited and count:
+                count = await self._reservation.claim(file, _place(handle, offset), count)
             waiting = self._put(handle, offset, memoryview(data)[:count], kill_priv)
         if waiting is not None:
             await waiting
@@ -477,7 +477,7 @@ class FileIo:
         """The kernel raises the size as soon as a direct append is answered. The old last page ends in zeros, and a reader
         would get these for the appended data. A direct write holds no page, so it can wait for the drop."""
         file.paged = False
-        kernel = self._known.kernel
+        kernel = self._cache.kernel
         if kernel is not None:
             kernel.invalidate_inode(file.ino, data=True)
             cleared = kernel.cleared([file.ino])
@@ -575,7 +575,7 @@ class FileIo:
             if change.size < file.data.size:
                 await file.data.truncate(change.size)
                 if not file.dirty:
-                    self._room.clean(file.ino)
+                    self._reservation.clean(file.ino)
             while True:
                 attr, response = await self._change(file, pb.Request(setattr=change))
                 if not response.count:  # a long file is truncated in several steps
@@ -640,8 +640,8 @@ class FileIo:
         except BaseException:
             file.stale = True
             raise
-        attr = self._known.learn(response.attr, tick)
-        self._known.resized(attr)
+        attr = self._cache.learn(response.attr, tick)
+        self._cache.resized(attr)
         return attr, response
 
     # the rest
@@ -679,7 +679,7 @@ class FileIo:
                 if not wakes or file in unlocked or self.shelter is None:
                     why = "its lock was lost with the session" if wakes else "the session has ended"
                     self.forsake(file)
-            self._known.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
+            self._cache.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
         if wakes and self.shelter is not None:
             self.shelter.meta.make_conditional(conditions)
 
@@ -694,7 +694,7 @@ class FileIo:
 
     def resume(self, file: OpenFile) -> None:
         """The file was set aside: show the volume's version of it."""
-        self._known.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
+        self._cache.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
 
     def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
         """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
@@ -716,7 +716,7 @@ class FileIo:
                 tick = self._attrs.tick
                 response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
                 file.holds += 1
-                attr = self._known.learn(response.attr, tick)
+                attr = self._cache.learn(response.attr, tick)
                 if not file.suspended and (resumes or why or (version_of(attr) < file.version and not file.dirty)):
                     await self._start_over(file, attr)
         finally:
@@ -746,7 +746,7 @@ class FileIo:
             await closing
         if self.shelter is not None:
             self.shelter.meta.session.make_unconditional(file.ino)
-        file.used = self._known.data.file(attr)
+        file.used = self._cache.data.file(attr)
         file.attr, file.version = attr, version_of(attr)
 
 

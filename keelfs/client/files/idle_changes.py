@@ -26,10 +26,10 @@ _SET_ID: Final = 0o6000
 
 
 class IdleChanges:
-    def __init__(self, known: MetadataCache, untold_max: int = UNTOLD_MAX) -> None:
+    def __init__(self, cache: MetadataCache, untold_max: int = UNTOLD_MAX) -> None:
         self.sync = False  # no change is kept
         self.restricted = False  # the same, because the grant may not allow the change
-        self._known = known
+        self._cache = cache
         self._untold_max = untold_max
         self._kept: dict[int, pb.SetAttr] = {}
         self._telling: dict[int, asyncio.Task[object]] = {}  # the latest of each inode
@@ -38,14 +38,14 @@ class IdleChanges:
     def keep(self, change: pb.SetAttr) -> Attr | None:
         """Keep an idle change to send its time later, and return the new attributes. None: the caller must send the change. It
         replaces a kept one."""
-        attrs, ino = self._known.attrs, change.ino
+        attrs, ino = self._cache.attrs, change.ino
         self._kept.pop(ino, None)
         attr = attrs.get(ino)
         if self.sync or self.restricted or attr is None:
             return None
         if not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
             return None
-        ctime_ns = self._known.meta.time.now_ns()
+        ctime_ns = self._cache.meta.time.now_ns()
         self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.tell)
@@ -74,9 +74,9 @@ class IdleChanges:
         return self._telling.get(ino)
 
     def _tell(self, change: pb.SetAttr) -> None:
-        ino, tick = change.ino, self._known.attrs.tick
-        answer = self._known.meta.change(pb.Request(setattr=change))
-        task = self._known.start_now(self._learn(answer, tick), f"changing the ctime of inode {ino}")
+        ino, tick = change.ino, self._cache.attrs.tick
+        answer = self._cache.meta.change(pb.Request(setattr=change))
+        task = self._cache.start_now(self._learn(answer, tick), f"changing the ctime of inode {ino}")
         if task is not None:
             self._telling[ino] = task
             task.add_done_callback(lambda done: self._heard(ino, done))
@@ -92,7 +92,7 @@ class IdleChanges:
             if error.errno not in (errno.ENOENT, errno.ESTALE):  # it was removed meanwhile
                 raise
         else:
-            self._known.learn(response.attr, tick)
+            self._cache.learn(response.attr, tick)
 
 
 def _is_idle(change: pb.SetAttr, attr: Attr) -> bool:

@@ -42,17 +42,17 @@ def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES) -> pb.Reques
 class Listings:
     def __init__(
         self,
-        known: MetadataCache,
+        cache: MetadataCache,
         times: AccessTimes,
         clock: Callable[[], float],
         page_entries: int = PAGE_ENTRIES,
     ) -> None:
-        self._known = known
+        self._cache = cache
         self._times = times
-        self._meta = known.meta
-        self._attrs = known.attrs
-        self._dirs = known.dirs
-        self._handles = known.handles
+        self._meta = cache.meta
+        self._attrs = cache.attrs
+        self._dirs = cache.dirs
+        self._handles = cache.handles
         self._clock = clock
         self._page_entries = page_entries
 
@@ -60,7 +60,7 @@ class Listings:
 
     def opendir(self, ino: int, caller: Caller) -> Opened:
         fh = self._handles.open_dir(ino)
-        if self._known.always_asks:
+        if self._cache.always_asks:
             self._dirs.drop(ino)
         return Opened(fh)
 
@@ -137,7 +137,7 @@ class Listings:
 
     def _dots(self, ino: int, cookie: int) -> list[DirItem]:
         attr = self._attrs.get(ino)
-        above = parent_of(attr) if attr is not None and ino != self._known.root else 0
+        above = parent_of(attr) if attr is not None and ino != self._cache.root else 0
         dots = [DirItem(b".", ino, _DIRECTORY, 1, None), DirItem(b"..", above or ino, _DIRECTORY, 2, None)]
         return dots[cookie:]
 
@@ -164,7 +164,7 @@ class Listings:
         """Update the entries with the currently cached attributes, which are nearly always the same. Returns the number of
         entries without attributes."""
         get = self._attrs.get
-        files = self._known.files
+        files = self._cache.files
         lacking = 0
         for at, item in enumerate(items):
             ino = item.ino
@@ -198,7 +198,7 @@ class Listings:
         try:
             response = await self._meta.read(page_request(directory.ino, directory.cursor, self._page_entries))
             if response.attr:
-                self._known.learn(response.attr, tick)
+                self._cache.learn(response.attr, tick)
             if era == directory.era:
                 self._take(directory, response, tick, asked)
         except FsError as error:
@@ -227,7 +227,7 @@ class Listings:
 
     def _learn(self, ino: int, raw: bytes, tick: int) -> Attr:
         attr = self._attrs.put(ino, Attr(raw), tick)
-        files = self._known.files
+        files = self._cache.files
         if files and ino in files:
             files[ino].refresh(attr)
         return attr
@@ -247,7 +247,7 @@ class Listings:
         directory.misses += 1
         if directory.misses >= max(MISSES, len(directory.names) // 10 if directory.complete else 0):
             directory.filling = True
-            self._known.run_in_background(self._prefetch(directory), "reading a directory ahead")
+            self._cache.run_in_background(self._prefetch(directory), "reading a directory ahead")
 
     async def _prefetch(self, directory: Directory) -> None:
         pages = 0

@@ -76,9 +76,9 @@ class LockLog(Protocol):
 class Locks:
     """Wraps the flush and release of `files`."""
 
-    def __init__(self, known: MetadataCache, files: FileIo) -> None:
-        self._known = known
-        self._meta = known.meta
+    def __init__(self, cache: MetadataCache, files: FileIo) -> None:
+        self._cache = cache
+        self._meta = cache.meta
         self._files = files
         self._held: dict[Key, set[int]] = {}  # the handles through which each key was locked
         self._by_handle: dict[int, set[Key]] = {}
@@ -90,7 +90,7 @@ class Locks:
         self._queued: set[int] = set()  # the waits that the service has confirmed
         self._resets = 0
         self.log: LockLog | None = None
-        known.on_lock_granted = self._granted
+        cache.on_lock_granted = self._granted
 
     # calls
 
@@ -133,7 +133,7 @@ class Locks:
             self._files.release(ino, fh)
             return
         stored = self._files.fsync(ino, fh, False)
-        giving = self._known.run_in_background(self._release(ino, fh, keys, stored), f"releasing the locks of inode {ino}")
+        giving = self._cache.run_in_background(self._release(ino, fh, keys, stored), f"releasing the locks of inode {ino}")
         self._closing.setdefault(ino, set()).add(giving)
         giving.add_done_callback(lambda done: self._given_up(ino, done))
 
@@ -144,7 +144,7 @@ class Locks:
         await self._closed(key.ino)
         if key in self._held:
             await self._store(key.ino, fh)
-        tick = self._known.attrs.tick
+        tick = self._cache.attrs.tick
         request = _set(key.ino, lock, wait=wait)
         self._asked.add(asked := Asked(key, fh))
         try:
@@ -161,7 +161,7 @@ class Locks:
             self._asked.remove(asked)
             self._note(key)
         if not attr:
-            tick = self._known.attrs.tick
+            tick = self._cache.attrs.tick
             attr = bytes((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=key.ino)))).attr)
         await self._see(attr, tick)
 
@@ -209,9 +209,9 @@ class Locks:
 
     async def _see(self, raw: bytes, tick: int) -> None:
         """Bring this mount's and the kernel's view of the file at least up to the state at the grant."""
-        attr = self._known.learn(raw, tick)
+        attr = self._cache.learn(raw, tick)
         version = data_version_of(attr)
-        kernel, pages = self._known.kernel, self._known.pages
+        kernel, pages = self._cache.kernel, self._cache.pages
         if kernel is None:
             return
         if pages.get(attr.ino) != version:
@@ -288,7 +288,7 @@ class Locks:
 
     def _ask(self, seq: int) -> None:
         """Ask whether the lock is still waited for."""
-        self._known.run_in_background(self._look(seq), "requesting a lock that others hold")
+        self._cache.run_in_background(self._look(seq), "requesting a lock that others hold")
 
     async def _look(self, seq: int) -> None:
         response = await self._meta.read(pb.Request(lock_wait=pb.LockWait(seq=seq)))

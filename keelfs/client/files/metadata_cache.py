@@ -46,7 +46,7 @@ class MetadataCache:
         self,
         meta: MetaApi,
         data: DataPath,
-        room: QuotaReservation | None = None,
+        reservation: QuotaReservation | None = None,
         *,
         attrs_max: int = ATTRS_MAX,
         entries_max: int = ENTRIES_MAX,
@@ -83,9 +83,9 @@ class MetadataCache:
         self._doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]] = []  # what the kernel cached before a reset
         self._tasks = BackgroundTasks()
         data.on_commit = self.committed
-        self.room = room or QuotaReservation(meta)
-        self.room.run_in_background = self.run_in_background
-        self.room.attr_of = self.attrs.get
+        self.reservation = reservation or QuotaReservation(meta)
+        self.reservation.run_in_background = self.run_in_background
+        self.reservation.attr_of = self.attrs.get
 
     # answers
 
@@ -130,7 +130,7 @@ class MetadataCache:
                 self.attrs.put(ino, attr, self.attrs.tick)
             if not file.dirty:
                 file.killing = False
-                self.room.clean(ino)
+                self.reservation.clean(ino)
         if moved:
             self.misplaced(ino)
         else:
@@ -175,9 +175,9 @@ class MetadataCache:
         elif what == "lock_granted" and self.on_lock_granted is not None:
             self.on_lock_granted(notification.lock_granted.seq)
         elif what == "limits_changed":
-            self.room.limits_changed(notification.limits_changed.limited)
+            self.reservation.limits_changed(notification.limits_changed.limited)
         elif what == "room_wanted":
-            self.room.wanted(notification.room_wanted.pool)
+            self.reservation.wanted(notification.room_wanted.pool)
         elif what == "inval_directory":
             self._leased_elsewhere(notification.inval_directory.ino)
         elif what == "inval_entry":

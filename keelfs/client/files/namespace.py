@@ -41,19 +41,19 @@ def cred_of(caller: Caller) -> pb.Cred:
 
 
 class Namespace:
-    def __init__(self, known: MetadataCache, listings: Listings) -> None:
-        self._known = known
-        self._meta = known.meta
-        self._attrs = known.attrs
-        self._dirs = known.dirs
-        self._files = known.files
+    def __init__(self, cache: MetadataCache, listings: Listings) -> None:
+        self._cache = cache
+        self._meta = cache.meta
+        self._attrs = cache.attrs
+        self._dirs = cache.dirs
+        self._files = cache.files
         self._listings = listings
-        self._again = known.again
+        self._again = cache.again
 
     # lookup
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
-        if (self._again.pids and self._again.expected(caller.pid)) or self._known.always_asks:
+        if (self._again.pids and self._again.expected(caller.pid)) or self._cache.always_asks:
             return self.ask_server(self._dirs.at(parent), name, caller)
         directory = self._dirs.get(parent)
         if directory is not None:
@@ -79,7 +79,7 @@ class Namespace:
             item = directory.names.get(name)
             attr = None if item is None else self._attrs.get(item.ino)
             if attr is not None:
-                return self._known.local(attr)
+                return self._cache.local(attr)
             if item is None and directory.is_absent(name) and name not in _UNLISTED:
                 return None
         self._listings.missed(directory, name)
@@ -93,7 +93,7 @@ class Namespace:
         try:
             request = pb.Request(lookup=pb.Lookup(parent=directory.ino, name=name, cred=cred_of(caller), hold=hold))
             response = await self._meta.read(request)
-            attr = self._known.learn(response.attr, tick)
+            attr = self._cache.learn(response.attr, tick)
             if hold:
                 self._again.found(attr.ino)
             if name not in _UNLISTED and not directory.marks.hit(name, asked):
@@ -107,7 +107,7 @@ class Namespace:
             return None
         finally:
             directory.answered()
-        return self._known.local(attr)
+        return self._cache.local(attr)
 
     # changes
 
@@ -134,8 +134,8 @@ class Namespace:
         """Send a change that creates `name`, and cache the result."""
         tick = self._attrs.tick
         response, overtaken = await self._change(request, (parent, name))
-        attr = self._known.learn(response.attr, tick)
-        self._known.learn(response.parent_attr, tick)
+        attr = self._cache.learn(response.attr, tick)
+        self._cache.learn(response.parent_attr, tick)
         if overtaken:
             self._dirs.doubt(parent, name)
         else:
@@ -153,7 +153,7 @@ class Namespace:
         made = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
         tick = self._attrs.tick
         attr, _ = await self.make(pb.Request(mkdir=made), parent, name)
-        self._known.room.made(attr.ino, parent)
+        self._cache.reservation.made(attr.ino, parent)
         if self._attrs.fresh(attr.ino, tick):  # otherwise it may have been changed already
             self._dirs.made(attr.ino)
         return attr
@@ -166,7 +166,7 @@ class Namespace:
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
         made = pb.SymLink(parent=parent, name=name, target=target, cred=cred_of(caller))
         attr, _ = await self.make(pb.Request(symlink=made), parent, name)
-        self._known.targets.put(attr.ino, target)
+        self._cache.targets.put(attr.ino, target)
         return attr
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
@@ -175,7 +175,7 @@ class Namespace:
         file = self._files.get(ino)
         if file is not None:
             file.gone = False
-        return self._known.local(attr)
+        return self._cache.local(attr)
 
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
         """Only the Python API calls this: the kernel has no such request."""
@@ -190,14 +190,14 @@ class Namespace:
 
     async def _remove(self, request: pb.Request, parent: int, name: bytes) -> int:
         tick = self._attrs.tick
-        async with self._known.late_holds:
+        async with self._cache.late_holds:
             response, overtaken = await self._change(request, (parent, name))
-        self._known.learn(response.parent_attr, tick)
+        self._cache.learn(response.parent_attr, tick)
         if overtaken:
             self._dirs.doubt(parent, name)
         else:
             self._dirs.remove(parent, name)
-        return self._known.unlinked(response.attr, tick)
+        return self._cache.unlinked(response.attr, tick)
 
     async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         if self._files:
@@ -209,7 +209,7 @@ class Namespace:
         first. Link and rename are queued together, and share a frame unless the limit of requests in flight parts them. Only
         then can a crash of this process leave the hidden name."""
         hidden = STAGED + secrets.token_hex(8).encode()
-        async with self._known.late_holds:  # so that the rename need not wait for reports
+        async with self._cache.late_holds:  # so that the rename need not wait for reports
             steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
             outcomes = await asyncio.gather(*steps, return_exceptions=True)
         for outcome in outcomes:
@@ -221,20 +221,20 @@ class Namespace:
     async def _rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         tick = self._attrs.tick
         moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
-        async with self._known.late_holds:
+        async with self._cache.late_holds:
             response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
-        learn = self._known.learn
+        learn = self._cache.learn
         learn(response.parent_attr, tick)
         if response.parent2_attr:
             learn(response.parent2_attr, tick)
         moved = learn(response.attr, tick)
         if response.parent2_attr and (type_of(moved) == _DIRECTORY or flags & RENAME_EXCHANGE):
-            self._known.room.moved()
+            self._cache.reservation.moved()
         if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
             self._dirs.doubt(parent, name)
             self._dirs.doubt(parent2, name2)
             if response.other_attr:  # no invalidation tells the author of it
-                self._known.unlinked(response.other_attr, tick)
+                self._cache.unlinked(response.other_attr, tick)
         elif flags & RENAME_EXCHANGE:
             self._exchanged((parent, name), (parent2, name2), moved, learn(response.other_attr, tick))
         else:
@@ -274,16 +274,16 @@ class Namespace:
         cookie = response.first or (item.cookie if item is not None and parent == parent2 else 0)
         self._dirs.set(parent2, DirItem(name2, moved.ino, type_of(moved), cookie, moved))
         if response.other_attr:
-            self._dirs.drop(self._known.unlinked(response.other_attr, tick))
+            self._dirs.drop(self._cache.unlinked(response.other_attr, tick))
 
     # symbolic links
 
     def readlink(self, ino: int) -> bytes | Awaitable[bytes]:
-        target = self._known.targets.get(ino)
+        target = self._cache.targets.get(ino)
         return self._readlink(ino) if target is None else target
 
     async def _readlink(self, ino: int) -> bytes:
         response = await self._meta.read(pb.Request(readlink=pb.ReadLink(ino=ino)))
         target = bytes(response.data)
-        self._known.targets.put(ino, target)
+        self._cache.targets.put(ino, target)
         return target

@@ -1,16 +1,16 @@
 """Quota reservations of a mount: they let write(2) fail when a byte limit is reached, instead of the later close.
 
-Before a write to a file under a limit is buffered, the mount must have reserved room for the file's growth. The metadata
-service grants room in pieces that last for many writes, into one pool for each set of limits. Each commit uses up its share.
+Before a write to a file under a limit is buffered, the mount must have reserved quota for the file's growth. The metadata
+service grants quota in pieces that last for many writes, into one pool for each set of limits. Each commit uses up its share.
 If the volume has no limits, `limited` is false, and a write checks nothing else.
 
 Rules
  - Limits are enforced without reservations, too (docs/concepts/quotas.md).
  A fault here only delays the error to fsync or close.
- - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no room, and still works when
+ - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no quota, and still works when
    none is left.
  - A write that fits only in part is short, as on a local file system; the next one is refused.
- - Unused room is returned when other mounts ask for it, and after a while without writes.
+ - Unused quota is returned when other mounts ask for it, and after a while without writes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ STEP_MAX: Final = 64 << 20
 PLACE_S: Final = 30.0
 PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
-_RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return room
+_RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return quota_bytes
 GIVE_UP_S: Final = 10.0
 
 
@@ -52,7 +52,7 @@ def units(size: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class Pool:
-    """The room that the mount has reserved under one set of limits. Number 0: no limits, unlimited room."""
+    """The quota that the mount has reserved under one set of limits. Number 0: no limits apply."""
 
     number: int
     grants: int = 0  # number of grants received
@@ -99,7 +99,7 @@ class QuotaReservation:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def take(self, file: OpenFile, offset: int, length: int) -> bool:
-        """Take room for a write, without waiting. False: there is not enough, or the growth is not known."""
+        """Take quota for a write, without waiting. False: there is not enough, or the growth is not known."""
         growth = file.data.growth(offset, length)
         if not growth:
             return growth is not None
@@ -114,8 +114,8 @@ class QuotaReservation:
         return self._draw(cover, growth)
 
     async def claim(self, file: OpenFile, offset: int, length: int) -> int:
-        """Take room for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller holds
-        `file.exclusive`. Raises FsError: EDQUOT or ENOSPC if there is no room, or any other error of the metadata service."""
+        """Take quota for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller holds
+        `file.exclusive`. Raises FsError: EDQUOT or ENOSPC if there is no quota, or any other error of the metadata service."""
         until, backoff = self._now() + GIVE_UP_S, Backoff(_RETRY)
         while True:
             growth = file.data.growth(offset, length)
@@ -145,7 +145,7 @@ class QuotaReservation:
             return count
 
     def _part(self, file: OpenFile, offset: int, length: int) -> int:
-        """Take room for as much of a write as fits, and return its length."""
+        """Take quota for as much of a write as fits, and return its length."""
         cover = self._covers.get(file.ino)
         if cover is None:
             return 0
@@ -159,7 +159,7 @@ class QuotaReservation:
         return low if low and self.take(file, offset, low) else 0
 
     async def _ask(self, file: OpenFile, growth: int) -> tuple[Pool, bool]:
-        """Request room for a file's growth. Returns the pool, and whether the grant was less than needed."""
+        """Request quota for a file's growth. Returns the pool, and whether the grant was less than needed."""
         cover = self._covers.get(file.ino)
         least = units(growth) if cover is None else cover.lacks(growth) - cover.pool.idle
         wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
@@ -215,26 +215,26 @@ class QuotaReservation:
     # --- commits ------------------------------------------------------------------------------------------------------
 
     def leaves(self, ino: int, length: int) -> tuple[int, int]:
-        """A commit of `length` bytes is about to be sent. Returns the pool's number and the room that the commit uses up."""
+        """A commit of `length` bytes is about to be sent. Returns the pool's number and the quota that the commit uses up."""
         cover = self._covers.get(ino)
         if cover is None:
             return 0, 0
         cover.fresh = max(cover.fresh - length, 0)
         cover.tail = (cover.tail + length) % UNIT
-        room = max(-cover.lacks(0), 0)
-        cover.held -= room
-        return cover.pool.number, room
+        quota_bytes = max(-cover.lacks(0), 0)
+        cover.held -= quota_bytes
+        return cover.pool.number, quota_bytes
 
-    def came_back(self, ino: int, length: int, number: int, room: int) -> None:
+    def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None:
         """The commit was refused: its data is still dirty."""
         cover = self._covers.get(ino)
         if cover is not None and cover.pool.number == number:
-            cover.held += room
+            cover.held += quota_bytes
             cover.fresh += length
             cover.tail = (cover.tail - length) % UNIT
 
     def clean(self, ino: int) -> None:
-        """The file has no dirty data any more: return its room to the pool."""
+        """The file has no dirty data any more: return its quota to the pool."""
         cover = self._covers.pop(ino, None)
         if cover is not None:
             cover.pool.idle += cover.held
@@ -259,11 +259,11 @@ class QuotaReservation:
         self.moved()
 
     def wanted(self, number: int) -> None:
-        """Other mounts need room: return what is not assigned to a file. Answer even if that is nothing."""
+        """Other mounts need quota: return what is not assigned to a file. Answer even if that is nothing."""
         self._return(number, self._pools.get(number))
 
     def reset(self, reason: str) -> None:
-        """The stream was lost or replaced, and all pools with it. Reserve room for dirty data again."""
+        """The stream was lost or replaced, and all pools with it. Reserve quota for dirty data again."""
         self.limited = self._meta.attachment.limited
         self.moved()
         self._pools = {0: Pool(0)}

@@ -31,15 +31,15 @@ class Reservation(Protocol):
     limited: bool
 
     def leaves(self, ino: int, length: int) -> tuple[int, int]: ...
-    def came_back(self, ino: int, length: int, number: int, room: int) -> None: ...
+    def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None: ...
 
 
 class MetaSliceService:
-    """Errors are FsError. `room`: the quota reservation that commits draw on if there are limits."""
+    """Errors are FsError. `reservation`: the quota that commits draw on if there are limits."""
 
-    def __init__(self, client: MetaClient, room: Reservation | None = None) -> None:
+    def __init__(self, client: MetaClient, reservation: Reservation | None = None) -> None:
         self._client = client
-        self._room = room
+        self._reservation = reservation
 
     async def new_slice_id(self) -> int:
         """Return a number never used before. It comes from a range leased in advance, so this seldom waits."""
@@ -107,13 +107,13 @@ class MetaSliceService:
             new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
             if one.digests:
                 new.digests = one.digests
-        if self._room is None or not self._room.limited:
+        if self._reservation is None or not self._reservation.limited:
             return self._client.change(request)
         length = sum(one.length for one in part)
-        pool, room = self._room.leaves(ino, length)
-        if room:
-            change.pool, change.room = pool, room
-        return _covered(self._client.change(request), self._room, ino, length, pool, room)
+        pool, quota_bytes = self._reservation.leaves(ino, length)
+        if quota_bytes:
+            change.pool, change.room = pool, quota_bytes
+        return _covered(self._client.change(request), self._reservation, ino, length, pool, quota_bytes)
 
     async def read(self, ino: int, first_chunk: int, chunks: int) -> tuple[Attr, dict[int, ChunkMap]]:
         """The maps of `chunks` (1..64) chunks from `first_chunk`. A chunk without data is absent."""
@@ -189,13 +189,13 @@ class MetaSliceService:
 
 
 async def _covered(
-    sent: asyncio.Future[pb.Response], cover: Reservation, ino: int, length: int, pool: int, room: int
+    sent: asyncio.Future[pb.Response], cover: Reservation, ino: int, length: int, pool: int, quota_bytes: int
 ) -> pb.Response:
-    """Wait for the answer to a commit. If it failed, the file gets its room back."""
+    """Wait for the answer to a commit. If it failed, the file gets its quota back."""
     try:
         return await sent
     except FsError:
-        cover.came_back(ino, length, pool, room)
+        cover.came_back(ino, length, pool, quota_bytes)
         raise
 
 

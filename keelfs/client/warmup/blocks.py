@@ -25,12 +25,12 @@ class Block(NamedTuple):
 
 
 class Blocks:
-    """`known` gets the maps of small files, so that their opens need not ask again."""
+    """`cache` gets the maps of small files, so that their opens need not ask again."""
 
     def __init__(
-        self, service: MetaSliceService, source: BlockSource, settings: DataSettings, known: MetadataCache | None = None
+        self, service: MetaSliceService, source: BlockSource, settings: DataSettings, cache: MetadataCache | None = None
     ) -> None:
-        self._known = known
+        self._cache = cache
         self._service = service
         self._source = source
         self._objects = settings.objects
@@ -64,9 +64,9 @@ class Blocks:
         return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0), whole=False))
 
     async def _map(self, ino: int, chunk: int) -> ChunkMap:
-        tick = 0 if self._known is None else self._known.attrs.tick
+        tick = 0 if self._cache is None else self._cache.attrs.tick
         attr, maps = await self._service.read(ino, chunk, 1)
         found = maps.get(chunk, HOLE)
-        if self._known is not None and not chunk:
-            self._known.learn_map(attr, found, tick)
+        if self._cache is not None and not chunk:
+            self._cache.learn_map(attr, found, tick)
         return found

@@ -72,7 +72,7 @@ async def warming(
 ) -> AsyncIterator[None]:
     """`attributes` decides who may read a file. `wants_cache`: the cache's size is not 0."""
     (service, source, cache, settings), clock = data.for_warming(), LoopClock()
-    blocks, answers = Blocks(service, source, settings, files.known), _Requests(files, attributes, wants_cache=wants_cache)
+    blocks, answers = Blocks(service, source, settings, files.cache), _Requests(files, attributes, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:
         group_prefetch = None
         if data.group is not None:
@@ -87,7 +87,7 @@ async def warming(
             answers.disk = DiskWarmer(blocks, disk, files.root)
             stack.callback(asyncio.create_task(answers.disk.keep_sweeping(clock)).cancel)
             if learns:
-                data.observer = learning = Learning(files.known.meta, blocks, group_prefetch or disk, cache, settings, clock)
+                data.observer = learning = Learning(files.cache.meta, blocks, group_prefetch or disk, cache, settings, clock)
                 stack.push_async_callback(learning.close)
         files.attributes.virtual = answers
         yield

@@ -31,8 +31,8 @@ class Mounted:
     def __init__(self, limit: int | None) -> None:
         self.meta = LocalMeta()
         self.clock = ManualClock()
-        self.room = QuotaReservation(self.meta, self.clock)
-        self.fs = mount(self.meta, room=self.room)
+        self.reservation = QuotaReservation(self.meta, self.clock)
+        self.fs = mount(self.meta, reservation=self.reservation)
         if limit is None:
             self.limit(UNIT, self.meta.foreign(mkdir=pb.MkDir(parent=ROOT, name=b"limited")).inode.ino)
         else:
@@ -55,7 +55,7 @@ class Mounted:
     async def close(self, file: tuple[int, int]) -> None:
         await answer(self.fs.locks.flush(*file, 0))
         self.fs.locks.release(*file)
-        await self.fs.known.settled()
+        await self.fs.cache.settled()
 
 
 async def test_a_write_is_short_where_the_room_ends_and_the_next_is_refused() -> None:
@@ -126,12 +126,12 @@ async def test_room_that_nobody_uses_is_returned() -> None:
     with pytest.raises(Refused):
         mounted.meta.leader.tables.reservations.reserve(mounted.meta.other, mounted.meta.path(b"f"), 64 << 20, 64 << 20)
     mounted.meta.hear()
-    await mounted.fs.known.settled()
+    await mounted.fs.cache.settled()
     assert mounted.reserved == UNIT  # what is dirty
     await mounted.close(file)
     for _ in range(3):
         mounted.clock.advance(IDLE_S)
-        await mounted.fs.known.settled()
+        await mounted.fs.cache.settled()
     assert not mounted.reserved
     assert not mounted.clock.timers
 
@@ -154,7 +154,7 @@ async def test_after_a_reconnect_room_is_asked_for_what_is_dirty() -> None:
     await mounted.write(file, 0, 5 * UNIT)
     mounted.meta.reset("lost")
     mounted.meta.reset("reconnected")
-    await mounted.fs.known.settled()
+    await mounted.fs.cache.settled()
     assert mounted.reserved == 5 * UNIT
     await mounted.close(file)
 
@@ -176,23 +176,23 @@ async def test_limits_may_come_and_go() -> None:
 @given(st.lists(st.tuples(st.sampled_from(["write", "commit", "refused"]), st.integers(1, 3 * UNIT)), max_size=30))
 def test_a_cover_is_what_the_file_will_be_charged(steps: list[tuple[str, int]]) -> None:
     """A file that grows at its end: what is held for it is always what its dirty bytes will cost, whatever was committed."""
-    room = QuotaReservation(SimpleNamespace(attachment=Attachment(limited=True)))
+    reservation = QuotaReservation(SimpleNamespace(attachment=Attachment(limited=True)))
     pool = Pool(1)
     pool.idle = 1 << 40
-    cover = room._covers[5] = Cover(pool, 0)
+    cover = reservation._covers[5] = Cover(pool, 0)
     stored = dirty = 0
     for step, size in steps:
         if step == "write":
-            assert room._draw(cover, size)
+            assert reservation._draw(cover, size)
             dirty += size
         else:
             part = min(size, dirty)
-            number, left = room.leaves(5, part)
+            number, left = reservation.leaves(5, part)
             if step == "commit":
                 assert left == units(stored + part) - units(stored)
                 stored, dirty = stored + part, dirty - part
             else:
-                room.came_back(5, part, number, left)
+                reservation.came_back(5, part, number, left)
         assert cover.held == units(stored + dirty) - units(stored)
 
 
@@ -200,7 +200,7 @@ async def test_a_commit_takes_its_room_along_and_brings_it_back_when_refused() -
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 3 * UNIT)
-    service = MetaSliceService(mounted.meta, mounted.room)
+    service = MetaSliceService(mounted.meta, mounted.reservation)
 
     async def commit() -> pb.CommitSlices:
         await service.commit(file[0], [NewSlice(0, 0, await service.new_slice_id(), 2 * UNIT, 0, 2 * UNIT, b"")], 0, False)
