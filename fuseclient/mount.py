@@ -30,9 +30,9 @@ from keelfs.base.log import get_logger
 from keelfs.client.assembly import (
     CONSISTENCY,
     ClientConfig,
+    enable_set_aside,
     follow_settings,
     keep_session,
-    open_shelter,
     start_background,
     start_data_path,
 )
@@ -196,7 +196,7 @@ async def _serve_parts(
     store, data, reservation, keyring = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, reservation)
-    open_shelter(
+    enable_set_aside(
         meta, data, files, str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket)
     )
     meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
@@ -236,7 +236,9 @@ async def _start_statistics(
     statistics = None
     if config.statistics:
         store.meter = StoreMeter()
-        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, files.io.shelter)
+        statistics = Statistics(
+            config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, files.io.aside_files
+        )
         stack.callback(Reporter(statistics).close)
         await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))
     for exporter in config.exporters:

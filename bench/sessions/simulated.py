@@ -77,7 +77,7 @@ class SimulatedMount:
 
     def _notified(self, notification: pb.Notification) -> None:
         if notification.HasField("recall"):
-            self.meta.sender.tell(pb.ClientFrame(returned=[notification.recall.ino]))
+            self.meta.sender.send_frame(pb.ClientFrame(returned=[notification.recall.ino]))
         self.invalidations += notification.HasField("inval_entry")
 
     def _report(self, name: bytes, load: int, is_slow: bool, began_s: float) -> None:

@@ -35,7 +35,7 @@ from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
 from keelfs.fuseclient.kernel.negotiation import Negotiated
-from keelfs.fuseclient.kernel.page_drops import PageDrops, tell
+from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
 from keelfs.fuseclient.kernel.protocol import InitFlag, Notify
 from keelfs.protos.lease_times import CACHED_S
 
@@ -120,7 +120,7 @@ class Names:
             with self.wake:
                 self._running = False  # messages queued from now on are not written
                 settling, self._settling = self._settling, []
-            tell(settling)
+            complete_threadsafe(settling)
 
     def _write_queued(self) -> bool:
         """Wait for messages and write them. False: closed, or the mount is gone."""
@@ -133,7 +133,7 @@ class Names:
         there = all(map(self._write, writing.values()))
         with self.wake:
             self.busy = bool(self.queued)
-        tell(settling)
+        complete_threadsafe(settling)
         return there
 
 

@@ -72,7 +72,7 @@ class PageDrops:
             left = [*self._queued.values(), *self._writing.values()]
             self._changed.notify_all()
         for order in left:
-            tell(order.waiting)
+            complete_threadsafe(order.waiting)
 
     def _call_thread(self) -> None:
         """Wake an idle thread for the new order, or start one."""
@@ -91,7 +91,7 @@ class PageDrops:
             with self._changed:
                 del self._writing[key]
                 self.busy = bool(self._queued or self._writing)
-            tell(order.waiting)
+            complete_threadsafe(order.waiting)
             if not there:
                 self.close()
                 return
@@ -115,7 +115,7 @@ def _wait(order: Order) -> asyncio.Future[None]:
     return future
 
 
-def tell(waiting: Iterable[asyncio.Future[None]]) -> None:
+def complete_threadsafe(waiting: Iterable[asyncio.Future[None]]) -> None:
     """Complete the futures from another thread than the event loop's."""
     for future in waiting:
         with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -23,7 +23,7 @@ from typing import Final, NoReturn
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.fuseclient.takeover.worker import Worker, exit_after, tell
+from keelfs.fuseclient.takeover.worker import Worker, exit_after, send_to_holder
 
 _MESSAGE_BYTES: Final = 200 << 10
 _STOPPING: Final = (signal.SIGTERM, signal.SIGINT)
@@ -41,8 +41,8 @@ class Child:
         dies_with_parent: bool,
     ) -> None:
         """Fork. The child calls `make`, then `serve`."""
-        self.serves = self.continues = self.was_told = False
-        self.told_s = 0.0
+        self.serves = self.continues = self.was_signalled = False
+        self.signalled_s = 0.0
         self.exit_code: int | None = None
         self.error: ClientError | None = None
         self._modules: list[str] = []
@@ -100,10 +100,10 @@ class Child:
         except BlockingIOError:
             return False
 
-    def tell(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         """Ask the worker to end, once."""
-        if not self.was_told:
-            self.was_told, self.told_s = True, time.monotonic()
+        if not self.was_signalled:
+            self.was_signalled, self.signalled_s = True, time.monotonic()
             self._signal(number)
 
     def kill(self) -> None:
@@ -137,7 +137,7 @@ def _run(
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != parent:
                 os._exit(ExitCode.FAILURE)
-        tell(channel, {"exit_code": serve(make(channel))})
+        send_to_holder(channel, {"exit_code": serve(make(channel))})
     except BaseException as error:
         exit_after(channel, error)
     os._exit(ExitCode.OK)

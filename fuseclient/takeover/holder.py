@@ -44,7 +44,7 @@ from keelfs.fuseclient.takeover.worker_lock import try_lock
 #: A holder gives up when this many workers in a row have died before they served.
 DEATHS_MAX: Final = 10
 #: How long a worker may take to leave, or to start if another holder could serve instead. Well within a session's life.
-PATIENCE_S: Final = 15.0
+TIMEOUT_S: Final = 15.0
 _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
 _REMINDER_S: Final = 60.0
@@ -114,7 +114,7 @@ class Holder:
             return self._keep_serving()
         except ClientError as error:
             if self._predecessor is None:
-                self._tell(State.FAILED, str(error))
+                self._set_state(State.FAILED, str(error))
             raise
         finally:
             self._release()
@@ -126,7 +126,7 @@ class Holder:
 
     def _acquire(self) -> bool:
         """Get the lock, and the descriptor if there is a mount. False: stopped meanwhile."""
-        plan, due_s = self._plan, time.monotonic() + PATIENCE_S
+        plan, due_s = self._plan, time.monotonic() + TIMEOUT_S
         while self._stopping_s is None:
             is_mine = try_lock(self._lock)
             if is_mine and not plan.attach:
@@ -152,7 +152,7 @@ class Holder:
         return saved is not None and found is not None and found.device == saved.device
 
     def _ask_for_hand_over(self) -> bool:
-        with contextlib.suppress(OSError), descriptors.connect(self._plan.directory / CONTROL_SOCKET, 2 * PATIENCE_S) as line:
+        with contextlib.suppress(OSError), descriptors.connect(self._plan.directory / CONTROL_SOCKET, 2 * TIMEOUT_S) as line:
             line.sendall(_HAND_OVER)
             if line.recv(64) == _YOURS and try_lock(self._lock):
                 self._predecessor = line.dup()
@@ -171,7 +171,7 @@ class Holder:
         self._listeners = []
         fcntl.flock(self._lock, fcntl.LOCK_UN)
 
-    def _tell(self, state: State, error: str = "") -> None:
+    def _set_state(self, state: State, error: str = "") -> None:
         self._status = replace(self._status, state=state, error=error)
         try:
             write_status(self._plan.directory, self._status)
@@ -184,7 +184,7 @@ class Holder:
         failures = deaths = 0  # in a row, before serving; `deaths` without a reason
         while True:
             if self._status.state is not State.FAILED:
-                self._tell(State.STARTING)
+                self._set_state(State.STARTING)
             child = self._fork()
             self._watch(child)
             if child.exit_code is not None:
@@ -192,9 +192,9 @@ class Holder:
             if self._successor is not None and self._hand_over(self._successor):
                 return ExitCode.OK
             if self._stopping_s is not None and (self._plan.attach or self._fd is None or self._is_late(self._stopping_s)):
-                self._tell(State.STARTING)
+                self._set_state(State.STARTING)
                 return ExitCode.OK if self._plan.attach or self._fd is None else ExitCode.PARTIAL
-            if child.was_told:
+            if child.was_signalled:
                 continue
             failures, deaths = (0, 0) if child.serves else (failures + 1, deaths + (child.error is None))
             self._note_failure(child, deaths)
@@ -209,7 +209,7 @@ class Holder:
             raise ClientError("the mount's process dies while it starts; see its log, and check its memory limit")
         if child.error is not None:
             _log.error("the mount cannot continue yet; trying again", why=str(child.error))
-            self._tell(State.FAILED, str(child.error))
+            self._set_state(State.FAILED, str(child.error))
         else:
             _log.warning("the mount's process has died; another one takes over", process=child.pid)
 
@@ -247,20 +247,20 @@ class Holder:
                 if child.serves and not served:
                     self._serving(child)
             if self._successor is not None:
-                child.tell(LEAVE_SIGNAL)
-                if self._is_late(child.told_s):
+                child.send_signal(LEAVE_SIGNAL)
+                if self._is_late(child.signalled_s):
                     child.kill()
             elif self._stopping_s is not None and (self._plan.attach or self._fd is None or child.serves):
-                child.tell(LEAVE_SIGNAL if self._plan.attach else signal.SIGTERM)
+                child.send_signal(LEAVE_SIGNAL if self._plan.attach else signal.SIGTERM)
             elif self._stopping_s is not None and self._is_late(self._stopping_s):
                 child.kill()
             elif self._predecessor is not None and self._is_late(began_s):
-                child.error = ClientError(f"the new mount process was not ready after {PATIENCE_S:g} s; see its log")
+                child.error = ClientError(f"the new mount process was not ready after {TIMEOUT_S:g} s; see its log")
                 child.kill()
 
     def _serving(self, child: Child) -> None:
         self._status = replace(self._status, takeovers=self._status.takeovers + 1 if child.continues else 0)
-        self._tell(State.SERVING)
+        self._set_state(State.SERVING)
         if self._has_served:
             return
         self._has_served = True
@@ -274,12 +274,12 @@ class Holder:
     def _ended(self, exit_code: int) -> int:
         for name in (CONNECTION_FILE, RECORDS_FILE, REQUEST_FILE):
             (self._plan.directory / name).unlink(missing_ok=True)
-        self._tell(State.ENDED, "some changes could not be stored" if exit_code else "")
+        self._set_state(State.ENDED, "some changes could not be stored" if exit_code else "")
         return exit_code
 
     @staticmethod
     def _is_late(since_s: float) -> bool:
-        return time.monotonic() - since_s > PATIENCE_S
+        return time.monotonic() - since_s > TIMEOUT_S
 
     # --- other processes
 
@@ -314,7 +314,7 @@ class Holder:
     def _hand_over(self, line: socket.socket) -> bool:
         """Let the successor try. Returns whether another holder has the mount now."""
         self._successor = None
-        self._tell(State.STARTING)
+        self._set_state(State.STARTING)
         self._release()
         with contextlib.suppress(OSError), line:
             line.sendall(_YOURS)

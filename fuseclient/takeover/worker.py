@@ -51,7 +51,7 @@ _TRIM_S: Final = 10.0
 _log = get_logger(__name__)
 
 
-def tell(channel: socket.socket, message: dict[str, Any], *fds: int) -> None:
+def send_to_holder(channel: socket.socket, message: dict[str, Any], *fds: int) -> None:
     """Send the holder a message."""
     with contextlib.suppress(OSError):  # the holder has died
         socket.send_fds(channel, [json.dumps(message).encode()], fds)
@@ -60,7 +60,7 @@ def tell(channel: socket.socket, message: dict[str, Any], *fds: int) -> None:
 def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
     """End the process without cleaning up."""
     if isinstance(error, ClientError):
-        tell(channel, {"error": str(error), "exit_code": error.exit_code})
+        send_to_holder(channel, {"error": str(error), "exit_code": error.exit_code})
     else:
         _log.error("the mount's process has failed", exc_info=error)
     os._exit(ExitCode.FAILURE)
@@ -181,7 +181,7 @@ class Worker:
         trimming = loop.create_task(self._trim())
         # Before the first request: the holder must not take a request that kills workers for a failure to start.
         modules = [name for name in list(sys.modules) if name not in self._modules]
-        tell(self._channel, {"continues": self.continues, "modules": modules})
+        send_to_holder(self._channel, {"continues": self.continues, "modules": modules})
         yield driver
         trimming.cancel()
         if is_owner:
@@ -194,7 +194,7 @@ class Worker:
         if self._connection is not None:
             return self._connection, self._saved or self._connection.answer_init(chosen, self._source, "", None)
         mounted = await asyncio.to_thread(kernel_mount.mount, mountpoint, options)
-        tell(self._channel, {"mounted": True}, mounted.fd)
+        send_to_holder(self._channel, {"mounted": True}, mounted.fd)
         try:
             connection = Connection(self.directory, mounted.fd)
             return connection, connection.answer_init(chosen, self._source, mounted.path, mounted.device)

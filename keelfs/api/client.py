@@ -15,7 +15,14 @@ from keelfs.api.runner import runner
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.assembly import CONSISTENCY, follow_settings, keep_session, open_shelter, start_background, start_data_path
+from keelfs.client.assembly import (
+    CONSISTENCY,
+    enable_set_aside,
+    follow_settings,
+    keep_session,
+    start_background,
+    start_data_path,
+)
 from keelfs.client.files.access_times import NOATIME, RELATIME
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.router import Router
@@ -57,7 +64,7 @@ class Client:
             parts = await start_data_path(config, meta, stack, f"process {os.getpid()}", read_only=read_only)
             client = cls(config, meta, parts, stack)
             stack.push_async_callback(client.files.close)
-            open_shelter(meta, parts.data, client.files, str(config.url))
+            enable_set_aside(meta, parts.data, client.files, str(config.url))
             follow_settings(meta, parts, client.files, sync=False)
             await start_background(config, meta, parts, client.files, stack, read_only=read_only)
             client._stack = stack.pop_all()

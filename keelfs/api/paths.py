@@ -30,7 +30,7 @@ T = TypeVar("T")
 PATH_MAX: Final = 4095
 DOTS: Final = (b".", b"..")
 _LINKS_MAX: Final = 40
-#: The process number of lookups that follow a race (keelfs/client/files/second_look.py).
+#: The process number of lookups that follow a race (keelfs/client/files/repeated_lookups.py).
 _SECOND_LOOK: Final = -1
 _LEAVES: Final = "the path leads out of the directory that the volume's URL names"
 

@@ -31,7 +31,7 @@ from keelfs.client.data.owner_watch import watch_owner
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.data.writer import WriteLog
 from keelfs.client.files.quota_reservation import QuotaReservation
-from keelfs.client.files.shelter import Shelter
+from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.lease.packer import Packer
@@ -123,12 +123,14 @@ async def start_data_path(
     return DataParts(store, data, reservation, keyring)
 
 
-def open_shelter(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None) -> Shelter:
-    """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see Shelter."""
-    shelter = files.io.shelter = Shelter(meta, data, files.io, files.cache.dirs, top, listing)
+def enable_set_aside(
+    meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None
+) -> SetAsideFiles:
+    """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see SetAsideFiles."""
+    aside_files = files.io.aside_files = SetAsideFiles(meta, data, files.io, files.cache.dirs, top, listing)
     if isinstance(meta.router, Router):
-        meta.router.journal.set_aside_in(shelter)
-    return shelter
+        meta.router.journal.set_aside_in(aside_files)
+    return aside_files
 
 
 def follow_settings(meta: MetaClient, parts: DataParts, files: FileSystem, *, sync: bool) -> None:
@@ -285,7 +287,7 @@ async def _join_group(
     stack.push_async_callback(group.close)
     group.peers.connect_ahead()
     if is_proven:
-        group.start_behind()
+        group.start_in_background()
     else:
         await group.start()
     return group

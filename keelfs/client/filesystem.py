@@ -26,7 +26,7 @@ from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.file_io import FileIo
-from keelfs.client.files.idle_changes import UNTOLD_MAX, IdleChanges
+from keelfs.client.files.idle_changes import UNANSWERED_MAX, IdleChanges
 from keelfs.client.files.listings import PAGE_ENTRIES, Listings
 from keelfs.client.files.locks import Locks
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -107,7 +107,7 @@ class FileSystem:
         self.names = Namespace(cache, self.listings)
         self.io = FileIo(cache, self.names, times)
         self.locks = Locks(cache, self.io)
-        self._idle = IdleChanges(cache, 0 if options.strong else UNTOLD_MAX)
+        self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
         self.check_lease = meta.check_lease
         meta.events.reset.subscribe(self.reset)
@@ -138,7 +138,7 @@ class FileSystem:
             cache.allow_caching(False)
 
     def looks_again(self, pid: int) -> None:
-        self.cache.again.expect(pid)
+        self.cache.repeated_lookups.expect(pid)
 
     def is_cut_off(self) -> bool:
         return not self.cache.meta.connected
@@ -154,27 +154,27 @@ class FileSystem:
         return self.io.written_before(ino, fh, count)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
-        telling = self._idle.told(ino)
+        sending = self._idle.flush(ino)
         storing = self.io.fsync(ino, fh, datasync)
-        return self._durably(ino, telling, storing)
+        return self._durably(ino, sending, storing)
 
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:
         """Only idle changes need sending: the others were sent when they were made."""
-        return self._durably(ino, self._idle.told(ino), None)
+        return self._durably(ino, self._idle.flush(ino), None)
 
     async def syncfs(self) -> None:
         """Make all changes so far durable, including the dirty data of open files. EIO if a file cannot be stored."""
-        telling = self._idle.all_told()
+        sending = self._idle.flush_all()
         failed = await self._data.store()
-        await self._settle(self.root, *telling)
+        await self._settle(self.root, *sending)
         if failed:
             raise FsError(errno.EIO, f"the data of {failed} files could not be stored")
 
-    def _durably(self, ino: int, telling: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
+    def _durably(self, ino: int, sending: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
         """Wait for both, and until the metadata service has everything."""
-        if telling is None and storing is None:
+        if sending is None and storing is None:
             return self.cache.meta.settled(ino)
-        return self._settle(ino, telling, storing)
+        return self._settle(ino, sending, storing)
 
     async def _settle(self, ino: int, *first: Awaitable[object] | None) -> None:
         for one in first:
@@ -187,7 +187,7 @@ class FileSystem:
     async def close(self) -> None:
         """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
         self._times.close()
-        self._idle.tell()
+        self._idle.send_all()
         await self.cache.settled()
         self.has_lost |= bool(await self._data.close())
         await self.cache.settled()
@@ -202,7 +202,7 @@ class FileSystem:
         self.cache.forget_all()
         self.cache.reservation.reset(reason)
         if reason in (DORMANT, EXPIRED):
-            self.cache.again.session_ended()
+            self.cache.repeated_lookups.session_ended()
             self.locks.session_ended()
             self.io.session_ended(wakes=reason == DORMANT)
         else:

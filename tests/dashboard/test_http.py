@@ -72,7 +72,9 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
     client = await connect(cluster.url)
     try:
         await client.read(pb.Request(confirm=pb.Confirm()))
-        client.sender.tell(pb.ClientFrame(report=MountReport(host="failing", store_errors={"put": 1000}).SerializeToString()))
+        client.sender.send_frame(
+            pb.ClientFrame(report=MountReport(host="failing", store_errors={"put": 1000}).SerializeToString())
+        )
         await client.read(pb.Request(confirm=pb.Confirm()))
         page = await asyncio.to_thread(admin.get, "/sessions?search=failing")
     finally:

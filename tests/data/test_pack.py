@@ -25,18 +25,18 @@ INLINE = 512
 FAR = INLINE * INLINE_REACH
 
 
-def sealed(*writes: tuple[int, int], chunk: int = 0) -> DirtyFile:
-    """A file in which (pos, length) were written, each with bytes of its own, and sealed."""
+def closed(*writes: tuple[int, int], chunk: int = 0) -> DirtyFile:
+    """A file in which (pos, length) were written, each with bytes of its own, and closed."""
     dirty = DirtyFile(BLOCK, INLINE)
     for fill, (pos, length) in enumerate(writes, 1):
         dirty.write(chunk, pos, memoryview(bytes([fill % 256]) * length))
-    dirty.seal_all()
+    dirty.close_all()
     return dirty
 
 
 def packs(dirty: DirtyFile) -> list[Pack]:
     """All packs, in the order of commit."""
-    return list(dict.fromkeys(extent.pack for extent in dirty.sealed() if extent.pack is not None))
+    return list(dict.fromkeys(extent.pack for extent in dirty.closed() if extent.pack is not None))
 
 
 def payload(pack: Pack) -> bytes:
@@ -46,24 +46,24 @@ def payload(pack: Pack) -> bytes:
 
 
 def test_small_extents_are_put_one_after_the_other() -> None:
-    dirty = sealed((FAR + 5000, 30), (FAR, 20), (FAR + 1000, 10))
+    dirty = closed((FAR + 5000, 30), (FAR, 20), (FAR + 1000, 10))
     (pack,) = packs(dirty)
     assert payload(pack) == b"\2" * 20 + b"\3" * 10 + b"\1" * 30
-    assert [(extent.pos, extent.off, extent.use) for extent in dirty.sealed()] == [
+    assert [(extent.pos, extent.off, extent.use) for extent in dirty.closed()] == [
         (FAR, 0, 20),
         (FAR + 1000, 20, 10),
         (FAR + 5000, 30, 30),
     ]
     assert dirty.ready == [(pack, 0)]
-    assert not any(extent.is_inline for extent in dirty.sealed())
+    assert not any(extent.is_inline for extent in dirty.closed())
 
 
 def test_what_is_not_packed() -> None:
     """Inline extents, extents with blocks on their way, and an extent that is alone."""
-    dirty = sealed((0, 100), (FAR, BLOCK + 1), (FAR + 3 * BLOCK, 9))
+    dirty = closed((0, 100), (FAR, BLOCK + 1), (FAR + 3 * BLOCK, 9))
     assert packs(dirty) == []
     assert [(type(one), number) for one, number in dirty.ready] == [(DirtyExtent, 0), (DirtyExtent, 1), (DirtyExtent, 0)]
-    assert [extent.is_inline for extent in sorted(dirty.sealed(), key=lambda extent: extent.pos)] == [True, False, False]
+    assert [extent.is_inline for extent in sorted(dirty.closed(), key=lambda extent: extent.pos)] == [True, False, False]
 
 
 def test_a_pack_is_of_one_chunk() -> None:
@@ -71,28 +71,28 @@ def test_a_pack_is_of_one_chunk() -> None:
     for chunk in (1, 2):
         for pos in (0, 100):
             dirty.write(chunk, pos, memoryview(b"x"))
-    dirty.seal_all()
+    dirty.close_all()
     assert [{extent.chunk for extent in pack.extents} for pack in packs(dirty)] == [{1}, {2}]
 
 
 def test_a_pack_is_one_block_at_most() -> None:
     half = BLOCK // 2
-    dirty = sealed(*[(FAR + n * BLOCK, half) for n in range(5)])
+    dirty = closed(*[(FAR + n * BLOCK, half) for n in range(5)])
     assert [pack.size for pack in packs(dirty)] == [BLOCK, BLOCK]
-    assert [extent.pack is None for extent in dirty.sealed()] == [False] * 4 + [True]
+    assert [extent.pack is None for extent in dirty.closed()] == [False] * 4 + [True]
 
 
 def test_a_pack_fits_in_a_commit() -> None:
-    dirty = sealed(*[(2 * n, 1) for n in range(2 * PACK_EXTENTS_MAX)], chunk=1)
+    dirty = closed(*[(2 * n, 1) for n in range(2 * PACK_EXTENTS_MAX)], chunk=1)
     assert [len(pack.extents) for pack in packs(dirty)] == [PACK_EXTENTS_MAX, PACK_EXTENTS_MAX]
 
 
 def test_a_pack_lives_as_long_as_one_of_its_extents() -> None:
-    dirty = sealed((0, 50), (1000, 50), (2000, 50), chunk=1)
+    dirty = closed((0, 50), (1000, 50), (2000, 50), chunk=1)
     (pack,) = packs(dirty)
     freed, gone = dirty.cut(CHUNK_BYTES + 1020)
     assert (freed, [extent.pos for extent in gone]) == (0, [2000])
-    assert [(extent.pos, extent.off, extent.use) for extent in dirty.sealed()] == [(0, 0, 50), (1000, 50, 20)]
+    assert [(extent.pos, extent.off, extent.use) for extent in dirty.closed()] == [(0, 0, 50), (1000, 50, 20)]
     assert (pack.size, pack.gone) == (150, False)
     dirty.cut(CHUNK_BYTES)
     assert pack.gone

@@ -17,7 +17,7 @@ from test_filesystem_files import close, read, write
 from test_filesystem_names import answer
 
 from keelfs.base.clock import LoopClock
-from keelfs.client.assembly import open_shelter
+from keelfs.client.assembly import enable_set_aside
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
@@ -57,7 +57,7 @@ class Mount:
         meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
         self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
-        self.shelter = open_shelter(meta, data, self.fs, "/mnt")
+        self.aside_files = enable_set_aside(meta, data, self.fs, "/mnt")
 
     async def find(self, path: str) -> Attr | None:
         return await answer(self.fs.names.lookup(*await self.place(path), USER))

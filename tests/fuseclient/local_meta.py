@@ -175,7 +175,7 @@ class LocalMeta:
     def forget_all(self) -> None:
         self.events.reset.emit("lost")
 
-    def tell(self, frame: pb.ClientFrame) -> None:
+    def send_frame(self, frame: pb.ClientFrame) -> None:
         self.leader.streams.take(self._live, self._stream, frame.SerializeToString())
         asyncio.get_running_loop().call_soon(lambda: self.session.take(self.hear()))
 

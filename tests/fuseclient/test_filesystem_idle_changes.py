@@ -16,7 +16,7 @@ from test_filesystem_names import answer, at_once
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
-from keelfs.client.files.idle_changes import UNTOLD_MAX
+from keelfs.client.files.idle_changes import UNANSWERED_MAX
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import IMMUTABLE_FL, Caller, Changes, member
 from keelfs.protos import meta_pb2 as pb
@@ -141,7 +141,7 @@ async def test_a_file_that_is_removed_at_once_is_no_failure(fs: FileSystem, meta
 
 
 async def test_beyond_a_number_of_them_they_wait_for_their_turn(fs: FileSystem, meta: LocalMeta) -> None:
-    names = [b"n%d" % number for number in range(UNTOLD_MAX + 1)]
+    names = [b"n%d" % number for number in range(UNANSWERED_MAX + 1)]
     meta.populate(ROOT, names)
     inodes = [(await answer(fs.names.lookup(ROOT, name, BY_ROOT))).ino for name in names]
     to_root = Changes(UID, 0, 0, 0, 0, 0, 0, 0)

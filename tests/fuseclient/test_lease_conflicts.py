@@ -37,7 +37,7 @@ OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x")
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("keelfs.client.files.shelter._SHARED", tmp_path / "shared")
+    monkeypatch.setattr("keelfs.client.files.set_aside._SHARED", tmp_path / "shared")
     async with scene(tmp_path / "server", sets_aside=True) as made:
         for path in ("d", "e"):
             await made.one.mkdir(path)
@@ -50,7 +50,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 async def meanwhile(both: Scene) -> AsyncIterator[None]:
     """After its changes so far, mount one writes a file that conflicts with nothing, in the same pack. Then it expires."""
     await both.one.write("e/other", OTHER)
-    both.one.meta.router.journal.packer.seal()
+    both.one.meta.router.journal.packer.close_pack()
     await both.one.data.pack_uploader.settle()
     await both.expire()
     yield
@@ -60,7 +60,7 @@ async def set_aside(both: Scene) -> dict[str, bytes | None]:
     """The contents of the files that were set aside, by their paths."""
     await answer(both.one.meta.drained())
     found = {}
-    for path, place in both.one.shelter.named:
+    for path, place in both.one.aside_files.named:
         is_inside = place.startswith("/mnt/")
         found[path] = await both.two.read(place[5:]) if is_inside else await asyncio.to_thread(Path(place).read_bytes)
     return found
@@ -144,7 +144,7 @@ async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsy
                     await both.two.write(f"d/{name}", THEIRS)
         with pytest.raises(FsError, match="EIO"):
             await both.one.sync()
-    places = dict(both.one.shelter.named)
+    places = dict(both.one.aside_files.named)
     assert list(places) == ["d/new", "d/sub", "d/sub/below"]
     assert [await both.two.read(places[path][5:]) for path in ("d/new", "d/sub/below")] == [MINE, OLD]
     assert [await both.one.read(f"d/{name}") for name in ("new", "tmp", "free")] == [THEIRS, THEIRS, OTHER]
@@ -159,13 +159,13 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
             await both.two.unlink("d/f")
             await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
     assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
-    private = (await both.two.find(both.one.shelter.named[0].place.split("/")[2])).fields
+    private = (await both.two.find(both.one.aside_files.named[0].place.split("/")[2])).fields
     assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
 
 
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after a takeover."""
-    monkeypatch.setattr(both.one.shelter, "names", dict)
+    monkeypatch.setattr(both.one.aside_files, "names", dict)
     both.one.meta.router.state.names.clear()
     async with both.away():
         await both.one.write("d/f", MINE)
@@ -248,7 +248,7 @@ async def test_a_file_that_the_volume_does_not_take_goes_to_this_machine(both: S
         async with meanwhile(both):
             await both.limit("", bytes=60_000)
     assert await set_aside(both) == {"d/new": MINE * 10}
-    place = Path(both.one.shelter.named[0].place)
+    place = Path(both.one.aside_files.named[0].place)
     assert not place.is_relative_to("/mnt")
     assert not place.parent.stat().st_mode & 0o066
 

@@ -216,7 +216,7 @@ async def test_insisting_on_releases_holds_openings_back_until_none_is_on_its_wa
     session.submit(create(), change=True)
     session.next_frame()
     session.release(9)
-    session.insist_on_releases()
+    session.force_releases()
     session.submit(getattr_of(), change=False)
     session.submit(create(), change=True)
     assert ids_sent(session) == [2]

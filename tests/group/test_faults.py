@@ -149,11 +149,11 @@ FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
 
 def fetches_at_once(reader: CacheGroup, ref: BlockRef) -> None:
     """As a mount does after the group has failed it, from a store that takes no time."""
-    patience, clock = reader.peers.patience, reader.peers.patience.clock
-    patience.clock = lambda: 0.0
-    with patience.own_fetch(ref):
+    peer_timeout, clock = reader.peers.peer_timeout, reader.peers.peer_timeout.clock
+    peer_timeout.clock = lambda: 0.0
+    with peer_timeout.own_fetch(ref):
         pass
-    patience.clock = clock
+    peer_timeout.clock = clock
 
 
 async def test_a_faulty_member_costs_one_timeout_and_the_next_one_stands_in(scene: Scene) -> None:

@@ -175,19 +175,19 @@ async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monke
 
 async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
-    ref, patience = scene.stored(), reader.peers.patience
+    ref, peer_timeout = scene.stored(), reader.peers.peer_timeout
     assert await scene.reads(reader, ref)  # the connection is open from now on
 
     async def waits_for_the_store(channel: Channel, _: object) -> None:
-        due_s = patience.clock() + 0.1
-        while patience.clock() < due_s:
+        due_s = peer_timeout.clock() + 0.1
+        while peer_timeout.clock() < due_s:
             await channel.send(WAIT)
             await let_pass_async(0.01, "between frames")
 
     intercept(owner, waits_for_the_store)
-    clock, patience.clock = patience.clock, lambda: clock() - 100
-    with patience.own_fetch(BlockRef(5, 0, 5)):
-        patience.clock = clock
+    clock, peer_timeout.clock = peer_timeout.clock, lambda: clock() - 100
+    with peer_timeout.own_fetch(BlockRef(5, 0, 5)):
+        peer_timeout.clock = clock
         reading = reader.peers.ask(
             reader.membership.members[owner.membership.key], Request(Op.HOLDS, ref), since_s=clock() - PATIENT.silence_s + 0.02
         )

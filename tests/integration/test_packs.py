@@ -81,10 +81,10 @@ def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home:
         began_s = time.monotonic()
         for name, data in contents.items():
             (folder / name).write_bytes(data)
-        sealed_by_time = (time.monotonic() - began_s) / OPEN_S
+        closed_by_time = (time.monotonic() - began_s) / OPEN_S
         subprocess.run(["sync", cluster.mountpoint], check=True)
         packs = cluster.objects(BLOCKS)
-        assert len(packs) <= 5 + sealed_by_time
+        assert len(packs) <= 5 + closed_by_time
         assert answer(cluster, "compact", cluster.url)["compacted"] == 0
         for name in [name for name in contents if int(name) % 10 != 5]:
             (folder / name).unlink()

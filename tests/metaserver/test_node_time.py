@@ -72,13 +72,13 @@ def test_a_clock_that_was_behind_keeps_no_credential_alive_after_its_correction(
 def test_a_mount_is_never_ahead_of_the_leader_keeps_its_order_and_follows_a_correction() -> None:
     passed_ns = 0
     mount = ServerTime(lambda: passed_ns)
-    mount.told(START + DAY)
+    mount.observe(START + DAY)
     passed_ns = SECOND
     first_ns = mount.now_ns()
     assert START + DAY < first_ns < START + DAY + SECOND
-    mount.told(START + DAY + 1)  # a frame that was on its way for long
+    mount.observe(START + DAY + 1)  # a frame that was on its way for long
     assert mount.now_ns() > first_ns
-    mount.told(START)
+    mount.observe(START)
     assert mount.now_ns() == START
 
 

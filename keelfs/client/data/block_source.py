@@ -145,7 +145,7 @@ class BlockSource:
                     raise _failed(ref, error) from error
                 if packed is not None and ref in self._recent_packs:
                     self._recent_packs.remove(ref)  # nothing was fetched
-            if relayed := await self._insist(ref, partial(self._ask_server, ref, start, length, place)):
+            if relayed := await self._retry(ref, partial(self._ask_server, ref, start, length, place)):
                 return list(relayed)
 
     async def _ask_server(self, ref: BlockRef, start: int, length: int, place: Place | None) -> list[bytes]:
@@ -184,7 +184,7 @@ class BlockSource:
             return False
         if place is not None and self._urls is not None and self._urls.is_used:
             self._asking_ahead[ref] = asyncio.create_task(self._ask_ahead(self._urls, ref, place))
-            self._asking_ahead[ref].add_done_callback(_unheard)
+            self._asking_ahead[ref].add_done_callback(_ignore_result)
         else:
             self._fetch_ahead(ref, place)
         self.prefetches += 1
@@ -201,7 +201,7 @@ class BlockSource:
                     return True
                 except UrlNeeded:
                     assert self._urls is not None
-                    if not await self._insist(ref, partial(self._urls.for_reading, ref, place)):
+                    if not await self._retry(ref, partial(self._urls.for_reading, ref, place)):
                         return False
             raise FsError(errno.EIO, f"the store refuses the URLs for {self._key(ref)}")
         except BlockCorrupt as error:
@@ -272,9 +272,9 @@ class BlockSource:
     def _fetch_ahead(self, ref: BlockRef, place: Place | None) -> None:
         if (ref, 0, 0) not in self._fetching:
             task = self._fetch(ref, 0, 0, place)
-            task.add_done_callback(_unheard)
+            task.add_done_callback(_ignore_result)
             if self._group is not None:
-                task.add_done_callback(self._group.peers.patience.read_ahead(ref))
+                task.add_done_callback(self._group.peers.peer_timeout.read_ahead(ref))
 
     async def _run(self, wanted: tuple[BlockRef, int, int], place: Place | None) -> Sequence[Buffer]:
         ref, first, count = wanted
@@ -282,7 +282,7 @@ class BlockSource:
         try:
             segments: Sequence[Buffer] | None = None if count else await self._whole_from_group(ref, place)
             if segments is None:
-                with contextlib.nullcontext() if self._group is None else self._group.peers.patience.own_fetch(ref):
+                with contextlib.nullcontext() if self._group is None else self._group.peers.peer_timeout.own_fetch(ref):
                     segments = await self._load(ref, first, count)
             self._memory.add(ref, first, segments)
             return segments
@@ -294,8 +294,8 @@ class BlockSource:
         """From the disk cache or the store."""
         run = asyncio.get_running_loop().run_in_executor
         if not count:
-            return await self._insist(ref, lambda: run(self._threads, self._load_whole, ref))
-        segments, trailer = await self._insist(ref, lambda: run(self._threads, self._load_range, ref, first, count))
+            return await self._retry(ref, lambda: run(self._threads, self._load_whole, ref))
+        segments, trailer = await self._retry(ref, lambda: run(self._threads, self._load_range, ref, first, count))
         if trailer is not None:
             self._trailers.put(ref, trailer)
         self._promote(ref)
@@ -321,7 +321,7 @@ class BlockSource:
                     self._memory.add(ref, first, segments)
                 return segments
         if self._group is not None:
-            self._group.peers.patience.needed(ref)
+            self._group.peers.peer_timeout.needed(ref)
         return await asyncio.shield(self._fetch(ref, first, count, place))
 
     def _group_for(self, ref: BlockRef) -> CacheGroup | None:
@@ -354,7 +354,7 @@ class BlockSource:
             return
         self._ranged.put(ref, times)
 
-    async def _insist(self, ref: BlockRef, load: Callable[[], Awaitable[Loaded]]) -> Loaded:
+    async def _retry(self, ref: BlockRef, load: Callable[[], Awaitable[Loaded]]) -> Loaded:
         """Repeat `load` until it succeeds, fails permanently, or the deadline has passed."""
         backoff = Backoff(self._retry_policy, clock=self._clock.time)
         while True:
@@ -444,7 +444,7 @@ def cut(segments: Sequence[Buffer], start: int, length: int) -> list[Buffer]:
     return parts
 
 
-def _unheard(task: asyncio.Task[object]) -> None:
+def _ignore_result(task: asyncio.Task[object]) -> None:
     """Retrieve the error of a prefetch, so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()

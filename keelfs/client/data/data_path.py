@@ -130,7 +130,7 @@ class StoreDataPath:
         files = list(self._files.values())
         for file in files:
             if file.dirty:
-                self._flush_behind(file)
+                self._flush_in_background(file)
         await asyncio.gather(*self._flushing.values(), return_exceptions=True)
         lost = sum(file.dirty for file in files)
         for file in files:
@@ -196,7 +196,7 @@ class StoreDataPath:
         """The buffer is full and nothing is being uploaded: flush the oldest file."""
         for file in self._due_s:
             if file not in self._flushing:
-                self._flush_behind(file)
+                self._flush_in_background(file)
                 return
 
     def _committed(self, attr: Attr, slices: Sequence[NewSlice], replaced_bytes: int, moved: bool) -> None:
@@ -248,11 +248,11 @@ class StoreDataPath:
             if not file.dirty:
                 del self._due_s[file]
             elif due_s <= now_s and file not in self._flushing:
-                self._flush_behind(file)
+                self._flush_in_background(file)
         if self._due_s:
             self._timer = self._clock.call_later(_TICK_S, self._tick)
 
-    def _flush_behind(self, file: StoredFile) -> None:
+    def _flush_in_background(self, file: StoredFile) -> None:
         task = asyncio.get_running_loop().create_task(self._try_flush(file))
         self._flushing[file] = task
 

@@ -1,21 +1,21 @@
 """The dirty data of a file: written but not committed yet. Pure bookkeeping, without I/O or time.
 
 Data is collected in dirty extents. Each is contiguous within one chunk, and the commit makes it an extent of the chunk. Usually
-its data is a slice of its own, divided into blocks from the extent's start. Small extents that are sealed together share a
+its data is a slice of its own, divided into blocks from the extent's start. Small extents that are closed together share a
 slice (dirty_extent.py).
 
 There are two layers on top of the committed data:
 
     open     disjoint extents that still accept data, sorted by position. The full blocks of an extent are *frozen*: they are
              being uploaded and cannot change any more. The rest may be overwritten in place and appended to.
-    sealed   extents that accept no more data, oldest first. They are committed in this order.
+    closed   extents that accept no more data, oldest first. They are committed in this order.
 
 Invariants
- D1  Open data is newer than sealed data wherever they overlap; among sealed extents the later one is newer.
+ D1  Open data is newer than closed data wherever they overlap; among closed extents the later one is newer.
  D2  Open extents of a chunk are sorted and disjoint.
- D3  A frozen block never changes: a write that overlaps one first seals its extent and then goes to a new one.
+ D3  A frozen block never changes: a write that overlaps one first closes its extent and then goes to a new one.
  D4  An extent's first `use` bytes will be committed: its `length`, less the part truncated after it was frozen.
- D5  The extents of a pack are sealed in one step and adjacent in the list of sealed extents. They leave it all together when
+ D5  The extents of a pack are closed in one step and adjacent in the list of closed extents. They leave it all together when
      they are committed or discarded, or one by one through truncation. They are frozen, and so never inline.
  D6  Appended extents cover `tail` to `end` without gaps, and nothing else is dirty there. Their position assumes a certain end
      of the file; the commit gives them their real one. They are in no pack.
@@ -34,7 +34,7 @@ from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, Pack, pack_gro
 from keelfs.objects.slices import CHUNK_BYTES, INLINE_REACH
 
 _pos: Final = attrgetter("pos")
-_BEHIND_EXTENTS_MAX: Final = 64
+_WRITE_BACK_EXTENTS_MAX: Final = 64
 
 
 class DirtyFile:
@@ -44,13 +44,13 @@ class DirtyFile:
         self._block_bytes = block_bytes
         self._inline_bytes = inline_bytes
         self._open: dict[int, list[DirtyExtent]] = {}
-        self._sealed: dict[int, list[DirtyExtent]] = {}
+        self._closed: dict[int, list[DirtyExtent]] = {}
         self.ready: list[tuple[Carrier, int]] = []
         self.end = 0  # offset in the file after the last dirty byte
         self.tail: int | None = None  # offset of the first appended byte; None: nothing was appended
 
     def __bool__(self) -> bool:
-        return bool(self._open or self._sealed)
+        return bool(self._open or self._closed)
 
     @property
     def is_inline(self) -> bool:
@@ -58,11 +58,11 @@ class DirtyFile:
         return all(extent.is_inline and self._may_be_inline(extent) for extent in self.all_extents())
 
     def touches(self, chunk: int) -> bool:
-        return chunk in self._open or chunk in self._sealed
+        return chunk in self._open or chunk in self._closed
 
     def next_chunk(self, chunk: int, otherwise: int) -> int:
         """The first chunk from `chunk` on with dirty data, or `otherwise`."""
-        return min((one for layer in (self._open, self._sealed) for one in layer if one >= chunk), default=otherwise)
+        return min((one for layer in (self._open, self._closed) for one in layer if one >= chunk), default=otherwise)
 
     def write(self, chunk: int, pos: int, data: memoryview, *, append: bool = False) -> int:
         """Write within a chunk. Returns by how many bytes memory use grew. The caller ensures D6."""
@@ -79,7 +79,7 @@ class DirtyFile:
                 extent = DirtyExtent(chunk, pos, self._block_bytes, appended=append)
                 extents.insert(at, extent)
             elif pos < extent.pos + extent.frozen:
-                self._seal(extent)  # D3
+                self._close_extent(extent)  # D3
                 continue
             part = data[:room]
             grown += extent.put(pos - extent.pos, part)
@@ -90,46 +90,46 @@ class DirtyFile:
             data = data[len(part) :]
         return grown
 
-    def seal_all(self) -> None:
-        """Seal all open extents, small ones last. They are disjoint (D2), so the order does not matter."""
+    def close_all(self) -> None:
+        """Close all open extents, small ones last. They are disjoint (D2), so the order does not matter."""
         for extents in list(self._open.values()):
             small: list[DirtyExtent] = []
             for extent in list(extents):
                 if extent.frozen or extent.appended or self._may_be_inline(extent):
-                    self._seal(extent)
+                    self._close_extent(extent)
                 else:
                     small.append(extent)
             for group in pack_groups(small, self._block_bytes):
-                self._seal_together(group)
+                self._close_together(group)
 
-    def seal_behind(self, limit: int) -> None:
-        """Seal all data for a commit that carries it (`spills`), if it is all open, ends within `limit` bytes of the file, and
+    def close_for_write_back(self, limit: int) -> None:
+        """Close all data for a commit that carries it (`spills`), if it is all open, ends within `limit` bytes of the file, and
         would need an object otherwise."""
         extents = self._open.get(0, [])
-        if self._sealed or self.end > limit or len(extents) > _BEHIND_EXTENTS_MAX:
+        if self._closed or self.end > limit or len(extents) > _WRITE_BACK_EXTENTS_MAX:
             return
         if any(extent.frozen for extent in extents) or all(map(self._may_be_inline, extents)):
             return
         for extent in extents:
-            extent.behind = True
-        self._sealed[0] = self._open.pop(0)
+            extent.write_back = True
+        self._closed[0] = self._open.pop(0)
 
-    def sealed(self) -> list[DirtyExtent]:
-        """All sealed extents, in commit order within each chunk."""
-        return [extent for extents in self._sealed.values() for extent in extents]
+    def closed(self) -> list[DirtyExtent]:
+        """All closed extents, in commit order within each chunk."""
+        return [extent for extents in self._closed.values() for extent in extents]
 
     def all_extents(self) -> list[DirtyExtent]:
-        return [extent for layer in (self._sealed, self._open) for extents in layer.values() for extent in extents]
+        return [extent for layer in (self._closed, self._open) for extents in layer.values() for extent in extents]
 
     def remove(self, extent: DirtyExtent) -> bool:
-        """Remove a sealed extent. False: it was already removed."""
-        extents = self._sealed.get(extent.chunk, [])
+        """Remove a closed extent. False: it was already removed."""
+        extents = self._closed.get(extent.chunk, [])
         if extent not in extents:
             return False
         extents.remove(extent)
         extent.gone = True
         if not extents:
-            del self._sealed[extent.chunk]
+            del self._closed[extent.chunk]
         if extent.appended:
             after = extent.chunk * CHUNK_BYTES + extent.end
             self.tail = after if after < self.end else None
@@ -138,9 +138,9 @@ class DirtyFile:
         return True
 
     def put_in_objects(self, extents: Iterable[DirtyExtent]) -> None:
-        """Have sealed inline extents uploaded as objects instead."""
+        """Have closed inline extents uploaded as objects instead."""
         for extent in extents:
-            extent.behind = False
+            extent.write_back = False
             if extent.is_inline:
                 self._freeze(extent, extent.length)
 
@@ -148,7 +148,7 @@ class DirtyFile:
         for extent in self.all_extents():
             extent.gone = True
         self._open.clear()
-        self._sealed.clear()
+        self._closed.clear()
         self.ready.clear()
         self.end = 0
         self.tail = None
@@ -158,7 +158,7 @@ class DirtyFile:
         end = pos + length
         found: list[tuple[int, int, DirtyExtent | None]] = []
         gaps = _overlay(self._open.get(chunk, ()), [(pos, end)], found)
-        for extent in reversed(self._sealed.get(chunk, ())):
+        for extent in reversed(self._closed.get(chunk, ())):
             if not gaps:
                 break
             if extent.pos < end and extent.end > pos:
@@ -172,7 +172,7 @@ class DirtyFile:
         empty."""
         freed = 0
         gone: list[DirtyExtent] = []
-        for layer in (self._open, self._sealed):
+        for layer in (self._open, self._closed):
             for chunk in list(layer):
                 keep = max(size - chunk * CHUNK_BYTES, 0)
                 for extent in [extent for extent in layer.get(chunk, ()) if extent.end > keep]:
@@ -192,32 +192,32 @@ class DirtyFile:
                 freed = extent.shrink(max(use, extent.frozen))
                 extent.use = extent.length
             if use < extent.frozen or not use:
-                self._seal(extent)
+                self._close_extent(extent)
         extent.use = use  # D4
         if not use:
             extent.gone = True
-            extents = self._sealed[extent.chunk]
+            extents = self._closed[extent.chunk]
             extents.remove(extent)
             if not extents:
-                del self._sealed[extent.chunk]
+                del self._closed[extent.chunk]
         return freed
 
-    def _seal(self, extent: DirtyExtent) -> None:
+    def _close_extent(self, extent: DirtyExtent) -> None:
         extents = self._open[extent.chunk]
         del extents[bisect_left(extents, extent.pos, key=_pos)]
         if not extents:
             del self._open[extent.chunk]
-        self._sealed.setdefault(extent.chunk, []).append(extent)
+        self._closed.setdefault(extent.chunk, []).append(extent)
         if extent.frozen or not self._may_be_inline(extent):
             self._freeze(extent, extent.length)
 
-    def _seal_together(self, extents: list[DirtyExtent]) -> None:
+    def _close_together(self, extents: list[DirtyExtent]) -> None:
         if len(extents) == 1:
-            self._seal(extents[0])
+            self._close_extent(extents[0])
             return
         pack = Pack(extents)
         for extent in extents:
-            self._seal(extent)
+            self._close_extent(extent)
         self.ready.append((pack, 0))
 
     def _may_be_inline(self, extent: DirtyExtent) -> bool:

@@ -1,11 +1,11 @@
 """Dirty extents (dirty.py), and packs: small dirty extents of one chunk that share a slice, so that many scattered small
 writes need one object, not one each.
 
-A pack is created when its extents are sealed. Their bytes are joined into one payload, which is the slice's only block. Each
+A pack is created when its extents are closed. Their bytes are joined into one payload, which is the slice's only block. Each
 extent keeps a view of its part.
 
 Rules
- - The extents of a pack lie in one chunk, are disjoint and adjacent in the list of sealed extents. One request commits them
+ - The extents of a pack lie in one chunk, are disjoint and adjacent in the list of closed extents. One request commits them
    all: between two requests, the metadata service might see all of the pack's data overwritten and have its object deleted.
  - A pack lives as long as any of its extents. The bytes of a truncated extent stay in the object, unused.
  - A pack is uploaded, fails and is retried as a whole.
@@ -33,7 +33,7 @@ class DirtyExtent:
     block_bytes: int
     appended: bool = False
     use: int = 0
-    behind: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
+    write_back: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
     blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded; a view: of a pack's payload
     length: int = 0
     frozen: int = 0  # bytes from the start that cannot change any more
@@ -101,7 +101,7 @@ class DirtyExtent:
 
     @property
     def is_durable(self) -> bool:
-        """For a sealed extent: whether nothing is left to upload."""
+        """For a closed extent: whether nothing is left to upload."""
         return self.is_inline or not any(self.blocks)
 
     def __repr__(self) -> str:
@@ -113,7 +113,7 @@ class DirtyExtent:
 
     @property
     def is_inline(self) -> bool:
-        """For a sealed extent: whether the commit carries its data."""
+        """For a closed extent: whether the commit carries its data."""
         return not self.frozen
 
     def contents(self) -> bytes:

@@ -73,9 +73,9 @@ class StoredFile:
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
         self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
-        told = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
+        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
         log = None if hooks.log is None else hooks.log(self.ino)
-        self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, told, log)
+        self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, writer_hooks, log)
         self._settings = settings
         self._source = source
 

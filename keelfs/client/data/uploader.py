@@ -59,7 +59,7 @@ class Uploader:
         self._threads = threads
         self._clock = clock
         self._retry_policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=settings.upload_deadline_s)
-        self._behind = BackgroundTasks()
+        self._background = BackgroundTasks()
         self.uploaded_bytes = 0
         self.retries = 0
 
@@ -68,11 +68,11 @@ class Uploader:
         passed, or `given_up` returns true."""
         wait = self._waits.begin()
         try:
-            return await self._insist(slice_id, number, payload, given_up)
+            return await self._retry(slice_id, number, payload, given_up)
         finally:
             self._waits.end(wait)
 
-    async def _insist(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
+    async def _retry(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
         key = object_key(self._settings.volume, slice_id, number, len(payload))
         block_id = BlockId(self._settings.uuid, slice_id, number, len(payload))
         backoff = Backoff(self._retry_policy, clock=self._clock.time)
@@ -92,11 +92,11 @@ class Uploader:
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task in the background. Only `settle` waits for it."""
-        return self._behind.start(work)
+        return self._background.start(work)
 
     async def settle(self) -> None:
         """Wait for all background tasks."""
-        await self._behind.wait()
+        await self._background.wait()
 
     async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> bytes:
         """Raises ObjectStoreError."""

@@ -2,7 +2,7 @@
 
 Rules
  - A write returns as soon as its data is copied, once, into the block that will be uploaded. A full block is uploaded at once.
- - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` seals the
+ - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` closes the
    dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on top,
    and `flush` does not wait for it.
  - Under a lease, the commit of a small file carries its data, and the journal stores it in the background.
@@ -137,12 +137,12 @@ class Writer:
             waiting = self.log.wrote(offset, data, self.mtime_ns, append=append, kill_priv=kill_priv)
             if waiting is not None:
                 return waiting
-        return self._room() if self._budget.over else None
+        return self._wait_for_buffer() if self._budget.over else None
 
     async def flush(self) -> Attr | None:
         """Upload and commit all data that is dirty now. Returns the attributes of the last commit, if there was one."""
-        self._seal()
-        extents = self.dirty.sealed()
+        self._close_extents()
+        extents = self.dirty.closed()
         mark = 0 if self.log is None else self.log.mark
         if not extents:
             return None
@@ -182,9 +182,9 @@ class Writer:
 
     # uploads
 
-    def _seal(self) -> None:
-        self.dirty.seal_behind(self._service.write_back_bytes(self._ino))
-        self.dirty.seal_all()
+    def _close_extents(self) -> None:
+        self.dirty.close_for_write_back(self._service.write_back_bytes(self._ino))
+        self.dirty.close_all()
         if self.dirty.ready:
             self._submit()
 
@@ -243,7 +243,7 @@ class Writer:
                 return FsError(error.errno, error.detail)
         raise AssertionError("failing without a failed upload")
 
-    async def _room(self) -> None:
+    async def _wait_for_buffer(self) -> None:
         while self._budget.over:
             if self._failed:
                 raise self._failure()
@@ -271,7 +271,7 @@ class Writer:
     # commits
 
     async def _commit(self, extents: Sequence[DirtyExtent], mark: int) -> Attr | None:
-        """`mark`: of the log when the extents were sealed."""
+        """`mark`: of the log when the extents were closed."""
         async with self._committing:
             left = [extent for extent in extents if not extent.gone]
             if len(left) == 1 and left[0].is_inline:  # a small file, the most frequent case
@@ -348,7 +348,7 @@ class Writer:
         dated = self.mtime_ns > self.written_ns
         try:
             attr = await self._service.commit(
-                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].behind, dated=dated
+                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].write_back, dated=dated
             )
         except BaseException as error:
             self._kill_priv = self._kill_priv or kill_priv
@@ -385,12 +385,12 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     inline_bytes = 0
     for carrier, group in groupby(extents, key=attrgetter("carrier")):
         together = list(group)
-        size = sum(extent.use for extent in together if extent.is_inline and not extent.behind)
+        size = sum(extent.use for extent in together if extent.is_inline and not extent.write_back)
         size += len(carrier.digests) * DIGEST_BYTES  # they take room in the request, too
         is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
         # One append may have crossed the end of a chunk. The log needs it in one commit.
         is_full = is_full and not (together[0].appended and not together[0].pos)
-        if batch and (is_full or batch[0].behind != together[0].behind):
+        if batch and (is_full or batch[0].write_back != together[0].write_back):
             yield batch
             batch, inline_bytes = [], 0
         batch += together

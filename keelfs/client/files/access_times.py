@@ -39,7 +39,7 @@ class AccessTimes:
         self._read: dict[int, None] = {}
         self._last_ns = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._telling = BackgroundTasks(awaited=True)
+        self._reporting = BackgroundTasks(awaited=True)
         self.counted = policy != NOATIME
 
     def due(self, attr: Attr) -> bool:
@@ -87,7 +87,7 @@ class AccessTimes:
         """Send the remaining access times in the background. Closing waits for that, but not forever."""
         if self._read:
             self._send()
-        for task in self._telling:
+        for task in self._reporting:
             asyncio.get_running_loop().call_later(CLOSE_S, task.cancel)
 
     def _send(self) -> None:
@@ -96,7 +96,7 @@ class AccessTimes:
             self._timer = None
         reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
         self._read = {}
-        self._telling.add(self._cache.run_in_background(self._tell(reads), "reporting access times"))
+        self._reporting.add(self._cache.run_in_background(self._send_reads(reads), "reporting access times"))
 
-    async def _tell(self, reads: pb.NoteReads) -> None:
+    async def _send_reads(self, reads: pb.NoteReads) -> None:
         await self._cache.meta.change(pb.Request(note_reads=reads))

@@ -112,9 +112,9 @@ class Attributes:
 
     async def ask_server(self, ino: int) -> Attr:
         """Fetch the attributes from the server, even if they are cached."""
-        telling = self._idle.told(ino)
-        if telling is not None:
-            await telling
+        sending = self._idle.flush(ino)
+        if sending is not None:
+            await sending
         tick = self._attrs.tick
         try:
             response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
@@ -175,7 +175,7 @@ class Attributes:
             return await self._io.resize(file, change)
         if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
             return await self._send(change)
-        if _commit_can_tell(file, change, caller):
+        if _commit_can_carry(file, change, caller):
             return await self._beside_commit(file, pb.Request(setattr=change))
         return await self._after_commit(file, pb.Request(setattr=change))
 
@@ -237,7 +237,7 @@ class Attributes:
             raise FsError(errno.EPERM)
         if (flags ^ inode_flags_of(attr)) & FIXED_FL and not is_capable(caller, CAP_LINUX_IMMUTABLE):
             raise FsError(errno.EPERM)
-        self._idle.told(ino)
+        self._idle.flush(ino)
         change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
         file = self._files.get(ino)
         # Data written before the change belongs to the file, even if the file becomes immutable.
@@ -314,7 +314,7 @@ class Attributes:
         await self._change_xattr(ino, pb.Request(removexattr=change))
 
     async def _change_xattr(self, ino: int, request: pb.Request) -> None:
-        self._idle.told(ino)  # first, because a chown clears capabilities
+        self._idle.flush(ino)  # first, because a chown clears capabilities
         tick = self._attrs.tick
         try:
             response = await self._meta.change(request)
@@ -349,12 +349,12 @@ class Attributes:
         used = -(-found.bytes_used // BLOCK_BYTES)
         blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
         files = found.inodes_total or found.inodes_used + _UNLIMITED_FILES
-        told = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
-        self._statfs.put(ino, (self._clock(), told))
-        return told
+        statfs = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
+        self._statfs.put(ino, (self._clock(), statfs))
+        return statfs
 
 
-def _commit_can_tell(file: OpenFile, change: pb.SetAttr, caller: Caller) -> bool:
+def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> bool:
     """Whether the commit of written data can carry the change, so that neither undoes the other: the change sets an explicit
     mtime that fits into a commit and that the service will not refuse to the caller."""
     is_time = change.valid & _TIMES == FATTR_MTIME and change.mtime_ns != 0 and not change.mtime_s

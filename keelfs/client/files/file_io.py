@@ -50,7 +50,7 @@ from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.files.shelter import Shelter
+    from keelfs.client.files.set_aside import SetAsideFiles
 
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
@@ -62,13 +62,13 @@ _SYSTEM: Final = Caller(0, 0, 0)
 class FileIo:
     def __init__(self, cache: MetadataCache, names: Namespace, times: AccessTimes) -> None:
         self._late = cache.late_holds
-        self._late.on_due = self._hold_behind
+        self._late.on_due = self._hold_in_background
         self._cached = cache.opens
         self._cache = cache
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
-        self.shelter: Shelter | None = None  # without one, written data that cannot be committed is discarded
+        self.aside_files: SetAsideFiles | None = None  # without one, written data that cannot be committed is discarded
         self.denied = False  # the server denies all access
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
@@ -170,7 +170,7 @@ class FileIo:
             self._late.add(file)
         return self._opened(file, flags, attr)
 
-    def _hold_behind(self, file: OpenFile) -> asyncio.Task[object]:
+    def _hold_in_background(self, file: OpenFile) -> asyncio.Task[object]:
         """The session counts the hold at once, so that an attach lists the file."""
         self._meta.hold(file.ino)
         file.holds += 1
@@ -227,7 +227,7 @@ class FileIo:
         file, asking = self._files.get(ino), (ino, caller.pid)
         if caller is _SYSTEM or (file is not None and file.gone) or self._doubted.get(asking):
             return False
-        if self._cache.again.has_found(ino, caller.pid):
+        if self._cache.repeated_lookups.has_found(ino, caller.pid):
             return False  # found by a repeated lookup, which the kernel does only once
         self._doubted.put(asking, True)
         return True
@@ -268,11 +268,11 @@ class FileIo:
         if file.opens:
             return
         if file.busy or (file.dirty and not file.gone):
-            self._cache.run_in_background(self._store_behind(file), f"storing the written data of inode {file.ino}")
+            self._cache.run_in_background(self._store_in_background(file), f"storing the written data of inode {file.ino}")
         else:
             self._drop(file)
 
-    async def _store_behind(self, file: OpenFile) -> None:
+    async def _store_in_background(self, file: OpenFile) -> None:
         try:
             await self._flush(file)
         finally:
@@ -676,12 +676,12 @@ class FileIo:
             why = ""
             if file.dirty and file.data.written_ns:
                 conditions[file.ino] = 0 if file in unlocked else file.data.version
-                if not wakes or file in unlocked or self.shelter is None:
+                if not wakes or file in unlocked or self.aside_files is None:
                     why = "its lock was lost with the session" if wakes else "the session has ended"
                     self.forsake(file)
             self._cache.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
-        if wakes and self.shelter is not None:
-            self.shelter.meta.make_conditional(conditions)
+        if wakes and self.aside_files is not None:
+            self.aside_files.meta.make_conditional(conditions)
 
     def suspend(self, ino: int) -> OpenFile | None:
         """If the file is open, keep its written data from being committed or discarded until `resume`."""
@@ -724,7 +724,7 @@ class FileIo:
 
     async def _rescue(self, file: OpenFile, why: str) -> bool:
         """Commit what was written before the session ended, or set it aside. Returns whether the file's data is useless now."""
-        if self.shelter is None:
+        if self.aside_files is None:
             return False
         try:
             if file.dirty and not why:
@@ -736,16 +736,16 @@ class FileIo:
             await drained  # the journal may have a part of the file, and then makes the copy
         is_useless = bool(why) and not file.suspended
         if is_useless and file.dirty and not file.gone:
-            await self.shelter.keep_unsaved(file, why)
+            await self.aside_files.keep_unsaved(file, why)
         if not why:  # otherwise a refused commit may still wait for the next stream
-            self.shelter.meta.session.make_unconditional(file.ino)
+            self.aside_files.meta.session.make_unconditional(file.ino)
         return is_useless
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         if (closing := file.data.close()) is not None:
             await closing
-        if self.shelter is not None:
-            self.shelter.meta.session.make_unconditional(file.ino)
+        if self.aside_files is not None:
+            self.aside_files.meta.session.make_unconditional(file.ino)
         file.used = self._cache.data.file(attr)
         file.attr, file.version = attr, version_of(attr)
 

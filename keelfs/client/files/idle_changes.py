@@ -21,18 +21,18 @@ from keelfs.client.operations import FATTR_CTIME, FATTR_GID, FATTR_KILL_SUIDGID,
 from keelfs.protos import meta_pb2 as pb
 
 DELAY_S: Final = 0.01
-UNTOLD_MAX: Final = 1000  # with this many unanswered, further changes wait for the server
+UNANSWERED_MAX: Final = 1000  # with this many unanswered, further changes wait for the server
 _SET_ID: Final = 0o6000
 
 
 class IdleChanges:
-    def __init__(self, cache: MetadataCache, untold_max: int = UNTOLD_MAX) -> None:
+    def __init__(self, cache: MetadataCache, unanswered_max: int = UNANSWERED_MAX) -> None:
         self.sync = False  # no change is kept
         self.restricted = False  # the same, because the grant may not allow the change
         self._cache = cache
-        self._untold_max = untold_max
+        self._unanswered_max = unanswered_max
         self._kept: dict[int, pb.SetAttr] = {}
-        self._telling: dict[int, asyncio.Task[object]] = {}  # the latest of each inode
+        self._in_flight: dict[int, asyncio.Task[object]] = {}  # the latest of each inode
         self._timer: asyncio.TimerHandle | None = None
 
     def keep(self, change: pb.SetAttr) -> Attr | None:
@@ -43,47 +43,47 @@ class IdleChanges:
         attr = attrs.get(ino)
         if self.sync or self.restricted or attr is None:
             return None
-        if not _is_idle(change, attr) or len(self._kept) + len(self._telling) >= self._untold_max:
+        if not _is_idle(change, attr) or len(self._kept) + len(self._in_flight) >= self._unanswered_max:
             return None
         ctime_ns = self._cache.meta.time.now_ns()
         self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.tell)
+            self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.send_all)
         return attrs.put(ino, with_ctime(attr, ctime_ns), attrs.tick)
 
-    def tell(self) -> None:
+    def send_all(self) -> None:
         """Send all kept changes."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         kept, self._kept = self._kept, {}
         for change in kept.values():
-            self._tell(change)
+            self._send(change)
 
-    def all_told(self) -> list[asyncio.Task[object]]:
+    def flush_all(self) -> list[asyncio.Task[object]]:
         """Send all kept changes. Returns the tasks to await until the service has answered."""
-        self.tell()
-        return list(self._telling.values())
+        self.send_all()
+        return list(self._in_flight.values())
 
-    def told(self, ino: int) -> asyncio.Task[object] | None:
+    def flush(self, ino: int) -> asyncio.Task[object] | None:
         """Send the kept change of an inode. Returns a task to await until the service has answered, or None."""
         if self._kept:
             kept = self._kept.pop(ino, None)
             if kept is not None:
-                self._tell(kept)
-        return self._telling.get(ino)
+                self._send(kept)
+        return self._in_flight.get(ino)
 
-    def _tell(self, change: pb.SetAttr) -> None:
+    def _send(self, change: pb.SetAttr) -> None:
         ino, tick = change.ino, self._cache.attrs.tick
         answer = self._cache.meta.change(pb.Request(setattr=change))
         task = self._cache.start_now(self._learn(answer, tick), f"changing the ctime of inode {ino}")
         if task is not None:
-            self._telling[ino] = task
-            task.add_done_callback(lambda done: self._heard(ino, done))
+            self._in_flight[ino] = task
+            task.add_done_callback(lambda done: self._answered(ino, done))
 
-    def _heard(self, ino: int, task: asyncio.Task[object]) -> None:
-        if self._telling.get(ino) is task:
-            del self._telling[ino]
+    def _answered(self, ino: int, task: asyncio.Task[object]) -> None:
+        if self._in_flight.get(ino) is task:
+            del self._in_flight[ino]
 
     async def _learn(self, answer: asyncio.Future[pb.Response], tick: int) -> None:
         try:

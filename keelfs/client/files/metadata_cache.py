@@ -24,7 +24,7 @@ from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
 from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
-from keelfs.client.files.second_look import SecondLooks
+from keelfs.client.files.repeated_lookups import RepeatedLookups
 from keelfs.client.operations import KernelCache
 from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
@@ -73,7 +73,7 @@ class MetadataCache:
         self.late_holds = LateHolds(hold_after_s)
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = AbsentXattrs()
-        self.again = SecondLooks(meta.release)
+        self.repeated_lookups = RepeatedLookups(meta.release)
         #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
         self._kernel_ttl_s = kernel_ttl_s

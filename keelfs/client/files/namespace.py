@@ -48,12 +48,12 @@ class Namespace:
         self._dirs = cache.dirs
         self._files = cache.files
         self._listings = listings
-        self._again = cache.again
+        self._repeated_lookups = cache.repeated_lookups
 
     # lookup
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
-        if (self._again.pids and self._again.expected(caller.pid)) or self._cache.always_asks:
+        if (self._repeated_lookups.pids and self._repeated_lookups.expected(caller.pid)) or self._cache.always_asks:
             return self.ask_server(self._dirs.at(parent), name, caller)
         directory = self._dirs.get(parent)
         if directory is not None:
@@ -89,13 +89,13 @@ class Namespace:
         """Look the name up at the server, even if it is cached."""
         tick = self._attrs.tick
         asked = directory.ask()
-        hold = self._again.expected(caller.pid)
+        hold = self._repeated_lookups.expected(caller.pid)
         try:
             request = pb.Request(lookup=pb.Lookup(parent=directory.ino, name=name, cred=cred_of(caller), hold=hold))
             response = await self._meta.read(request)
             attr = self._cache.learn(response.attr, tick)
             if hold:
-                self._again.found(attr.ino)
+                self._repeated_lookups.found(attr.ino)
             if name not in _UNLISTED and not directory.marks.hit(name, asked):
                 directory.set(DirItem(name, attr.ino, type_of(attr), 0, attr))
                 self._dirs.grown(directory, 1)

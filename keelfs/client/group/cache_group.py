@@ -95,16 +95,16 @@ class CacheGroup:
         self.membership.join(host, sock.getsockname()[1])
         await self.membership.find(self.membership.key, _JOIN_S + self.settings.silence_s)
 
-    def start_behind(self) -> None:
+    def start_in_background(self) -> None:
         """Start in the background, and keep trying: after a takeover, the former process may still have the port."""
 
-        async def insist() -> None:
+        async def retry() -> None:
             while True:
                 with contextlib.suppress(ClientError):
                     return await self.start()
                 await asyncio.sleep(_LISTEN_AGAIN_S)
 
-        self._starting = asyncio.create_task(insist())
+        self._starting = asyncio.create_task(retry())
 
     async def close(self) -> None:
         """Hand over the written blocks, and stop."""
@@ -139,7 +139,7 @@ class CacheGroup:
             is_mine = owner.key == self.membership.key
             data, relay = (await self._load(request), None) if is_mine else await self._receive(owner, request, since_s)
             if data is None:
-                if relay is None or self._loop.time() >= self.peers.patience.due_s(since_s, request.ref):
+                if relay is None or self._loop.time() >= self.peers.peer_timeout.due_s(since_s, request.ref):
                     break
                 request = request._replace(op=Op.DIRECT)
                 continue

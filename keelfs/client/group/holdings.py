@@ -209,7 +209,7 @@ class Holdings:
                 if urls is not None and urls.is_used and (place is None or not await urls.for_reading(ref, place)):
                     break
                 with contextlib.suppress(UrlNeeded):
-                    with self._peers.patience.own_fetch(ref):
+                    with self._peers.peer_timeout.own_fetch(ref):
                         data = await run(self._threads, get, key)
                     self.fetched_bytes += len(data)
                     if held := await run(self._threads, self._hashed, key, data):

@@ -91,9 +91,9 @@ class Membership:
             return
         if self._joining is not None:
             self._joining.cancel()
-        self._joining = asyncio.create_task(self._insist())
+        self._joining = asyncio.create_task(self._retry())
 
-    async def _insist(self) -> None:
+    async def _retry(self) -> None:
         while True:
             try:
                 await self._meta.read(

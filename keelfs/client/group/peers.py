@@ -18,7 +18,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
 from keelfs.client.group.membership import Membership
-from keelfs.client.group.patience import Patience
+from keelfs.client.group.peer_timeout import PeerTimeout
 from keelfs.client.group.placement import Member
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Transfer
@@ -51,7 +51,9 @@ class Peers:
         self._idle_count = 0
         self._connecting: asyncio.Task[None] | None = None
         self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
-        self.patience = Patience(settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster")))
+        self.peer_timeout = PeerTimeout(
+            settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster"))
+        )
         self.shunned: set[bytes] = set()
         self.avoided: dict[bytes, asyncio.Task[None]] = {}
 
@@ -78,7 +80,7 @@ class Peers:
             if request.op in (Op.RELAY, Op.COPY):
                 self.shun(member)
             else:
-                self.patience.suspect(request.ref, member, lost_s)
+                self.peer_timeout.suspect(request.ref, member, lost_s)
         return answer
 
     async def peek(self, member: Member, request: Request) -> bool:
@@ -189,9 +191,9 @@ class Peers:
 
     def _due_s(self, member: Member, request: Request, since_s: float) -> float:
         """Once a member is avoided, its other requests get no more time: each would cost the program another timeout."""
-        is_patient = request.op in (Op.FETCH, Op.DIRECT, Op.RELAY) and member.key not in self.avoided
-        is_patient = is_patient and (request.op != Op.RELAY or member.key not in self.shunned)
-        return self.patience.due_s(since_s, request.ref if is_patient else None)
+        may_wait_longer = request.op in (Op.FETCH, Op.DIRECT, Op.RELAY) and member.key not in self.avoided
+        may_wait_longer = may_wait_longer and (request.op != Op.RELAY or member.key not in self.shunned)
+        return self.peer_timeout.due_s(since_s, request.ref if may_wait_longer else None)
 
     def _take_idle(self, key: bytes) -> Channel | None:
         idle = self._idle.get(key)

@@ -25,7 +25,7 @@ class GroupSettings:
     name: str
     weight: int
     listen: Address | None
-    silence_s: float  # the timeout: how long a read waits for members, unless the store is slow (patience.py)
+    silence_s: float  # the timeout: how long a read waits for members, unless the store is slow (peer_timeout.py)
     deadline_s: float  # the longest wait with a slow store, and for work in the background
     peek_s: float  # how long an owner waits to hear whether the next member has a block
 

@@ -129,7 +129,7 @@ class HeldDirectories:
         self.state.drop(ino)
         self.gate = self.state.version
         if self._link.session.is_open(ino):
-            self._link.sender.tell(pb.ClientFrame(opened=[ino]))
+            self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 
     def return_all(self) -> None:
         """Return every directory, without relying on the records in the local state."""
@@ -160,18 +160,18 @@ class HeldDirectories:
         self.gate = self.journal.last
         opened = list(filter(self._link.session.is_open, inodes))
         for at in range(0, len(opened), RELEASED_MAX):
-            self._link.sender.tell(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
+            self._link.sender.send_frame(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
         for ino in (*directories, *opened):  # an answer under way may have older attributes, and must not be cached
             self._link.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
 
     def _give_back(self, what: int) -> None:
         stream = self._stream
 
-        def tell() -> None:
+        def send_return() -> None:
             if stream is self._stream:
-                self._link.sender.tell(pb.ClientFrame(returned=[what]))
+                self._link.sender.send_frame(pb.ClientFrame(returned=[what]))
 
-        self.journal.when_answered(self.journal.last, tell)
+        self.journal.when_answered(self.journal.last, send_return)
 
     # --- answers to the journal ---
 

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
-from keelfs.client.files.shelter import Shelter
+from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.lease.link import Link
 from keelfs.client.lease.packer import FilePack, Packer
 from keelfs.client.lease.replay import Made, Replay
@@ -78,7 +78,7 @@ class Journal:
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
         self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
         self._seen = (0, 0)  # the leases covered the changes up to this one until that version of the service
-        self._shelter: Shelter | None = None
+        self._aside_files: SetAsideFiles | None = None
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
@@ -108,9 +108,9 @@ class Journal:
         self.packer = packer
         packer.on_ready = self._ship_queue
 
-    def set_aside_in(self, shelter: Shelter) -> None:
+    def set_aside_in(self, aside_files: SetAsideFiles) -> None:
         """No replay begins before this call."""
-        self._shelter = shelter
+        self._aside_files = aside_files
         self._replay_if_due()
 
     # --- adding ---
@@ -233,7 +233,7 @@ class Journal:
 
     def _push(self, last: int) -> None:
         if self.packer is not None and self._filling_since <= last:
-            self.packer.seal()
+            self.packer.close_pack()
         self._sender.flush()
 
     def hurry(self) -> None:
@@ -276,15 +276,15 @@ class Journal:
             self._on_failed()
 
     def _replay_if_due(self) -> None:
-        if self._failed and not (self._flying or self._following or self._replaying) and self._shelter is not None:
+        if self._failed and not (self._flying or self._following or self._replaying) and self._aside_files is not None:
             self._queue.extendleft(sorted(self._failed, key=lambda one: (one.version, one.answer is not None))[::-1])
             self._failed.clear()
-            self._replaying = asyncio.create_task(self._run_replay(self._shelter), name="replay of the journal")
+            self._replaying = asyncio.create_task(self._run_replay(self._aside_files), name="replay of the journal")
 
-    async def _run_replay(self, shelter: Shelter) -> None:
+    async def _run_replay(self, aside_files: SetAsideFiles) -> None:
         """Changes count as answered only at the end, so fsync and `keelfs umount` wait for the copies."""
         done: list[_Queued] = []
-        replay = self._replay = Replay(shelter, lambda request: self._send_again(request, done[-1].version))
+        replay = self._replay = Replay(aside_files, lambda request: self._send_again(request, done[-1].version))
         while self._queue:
             change = self._queue[0]
             while change.pack is not None and not change.pack.ready:

@@ -111,10 +111,10 @@ class Packer:
         only while the pack's first data is in use: the service deletes a pack as soon as it has no owner (invariant L5)."""
         pack, size = self.filling, sum(map(len, parts))
         if pack is None or pack.size + size > self.pack_bytes or not is_used(pack.first):
-            self.seal()
+            self.close_pack()
             assert self._next_slice is not None
             pack = self.filling = FilePack(self._next_slice, commit.slices[0].slice)
-            pack.timers.append(self._clock.call_later(OPEN_S, self.seal))
+            pack.timers.append(self._clock.call_later(OPEN_S, self.close_pack))
             self._next_slice = None
         pack.commits.append(commit)
         pack.parts += parts
@@ -122,7 +122,7 @@ class Packer:
         self.unstored_bytes += size
         return pack
 
-    def seal(self) -> None:
+    def close_pack(self) -> None:
         """Upload the pack that is being filled."""
         pack, self.filling = self.filling, None
         if pack is not None:
@@ -133,7 +133,7 @@ class Packer:
 
     def hurry(self) -> None:
         """Another mount waits for everything so far."""
-        self.seal()
+        self.close_pack()
         for pack in self._uploading:
             if len(pack.timers) == 1:
                 self._limit(pack, RECALLED_S)

@@ -1,7 +1,7 @@
 """Sends a journal's changes one by one after the service has refused one, and sets aside what it refuses again (invariant L7).
 
     a name cannot be made       the inode gets another name. It keeps its number, so later changes of it apply as they are
-    contents cannot be changed  this and all later changes of the file go into a copy (files/shelter.py)
+    contents cannot be changed  this and all later changes of the file go into a copy (files/set_aside.py)
     a file could not be moved   or linked: no later change may remove or replace it at its old name
     anything else               the change is left out, with a warning. It has no data
 
@@ -22,7 +22,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.files.open_files import OpenFile
-from keelfs.client.files.shelter import Name, Shelter, name_aside, unknown_name
+from keelfs.client.files.set_aside import Name, SetAsideFiles, name_aside, unknown_name
 from keelfs.core import footprint
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, SetAttrValid
 from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, PUNCH_HOLE, ZERO_RANGE
@@ -56,12 +56,12 @@ class _Copy(NamedTuple):
 class Replay:
     """`send` has a change applied, or raises FsError. `affected`: the inodes whose changes are not all in place."""
 
-    def __init__(self, shelter: Shelter, send: Callable[[pb.Request], Awaitable[None]]) -> None:
+    def __init__(self, aside_files: SetAsideFiles, send: Callable[[pb.Request], Awaitable[None]]) -> None:
         self.affected: set[int] = set()
         self.why = ""
-        self._shelter = shelter
+        self._aside_files = aside_files
         self._send = send
-        self._known = shelter.names()
+        self._known = aside_files.names()
         self._wanted: dict[int, Name] = {}  # where programs believe the inodes to be
         self._real: dict[int, Name] = {}  # where some of them are instead
         self._reasons: dict[int, str] = {}  # and why
@@ -149,7 +149,7 @@ class Replay:
 
     def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
         name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
-        path = self._shelter.path(name, self._known | self._wanted)
+        path = self._aside_files.path(name, self._known | self._wanted)
         _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
 
     # --- names ---
@@ -195,11 +195,11 @@ class Replay:
 
     async def _refuse_exchange(self, request: pb.Request, attr: Attr, error: FsError) -> None:
         """Either file may have the new data, so both stay where they are."""
-        shelter, names, why = self._shelter, self._known | self._wanted, self._note(attr, error)
+        aside_files, names, why = self._aside_files, self._known | self._wanted, self._note(attr, error)
         kept = self._note_unmoved(request)
         for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
             if await self._leads_to(real, ino):
-                shelter.tell(shelter.path(wanted, names), shelter.place(real, names | self._real), why)
+                aside_files.report(aside_files.path(wanted, names), aside_files.place(real, names | self._real), why)
 
     def _forget_if_in_place(self, ino: int) -> None:
         """A rename is about to replace this inode."""
@@ -216,7 +216,7 @@ class Replay:
         error = await self._try(request)
         if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in _MAKING:
             try:
-                parent = message.parent = await self._shelter.private_directory(attr)
+                parent = message.parent = await self._aside_files.private_directory(attr)
             except FsError:
                 return None
             error = await self._try(request)
@@ -224,7 +224,7 @@ class Replay:
 
     async def _leads_to(self, name: Name, ino: int) -> bool:
         try:
-            return Attr((await self._shelter.ask(lookup=pb.Lookup(parent=name[0], name=name[1]))).attr).ino == ino
+            return Attr((await self._aside_files.ask(lookup=pb.Lookup(parent=name[0], name=name[1]))).attr).ino == ino
         except FsError:
             return False
 
@@ -273,14 +273,14 @@ class Replay:
         return first if first is not None and first.slice and not first.joins and not first.data else None
 
     async def _copy(self, attr: Attr, error: FsError, size: int) -> Draft:
-        file = self._shelter.files.suspend(attr.ino)
-        draft = await self._shelter.draft(attr, self._note(attr, error), size)
+        file = self._aside_files.files.suspend(attr.ino)
+        draft = await self._aside_files.draft(attr, self._note(attr, error), size)
         self._copies[attr.ino] = _Copy(draft, file)
         return draft
 
     async def _write(self, draft: Draft, request: pb.Request, kind: str, source: _Copy | None) -> None:
         if kind == "commit_slices":
-            self._shelter.commit(draft, request.commit_slices)
+            self._aside_files.commit(draft, request.commit_slices)
         elif kind == "fallocate":
             mode, start, length = request.fallocate.mode, request.fallocate.offset, request.fallocate.length
             if mode == COLLAPSE_RANGE:
@@ -292,7 +292,7 @@ class Replay:
         elif kind == "copy_range":
             op = request.copy_range
             try:
-                origin = source.draft if source is not None else await self._shelter.draft_of(op.ino)
+                origin = source.draft if source is not None else await self._aside_files.draft_of(op.ino)
             except FsError:
                 draft.is_torn = True
                 return
@@ -305,21 +305,21 @@ class Replay:
 
     async def finish(self) -> None:
         """Make the copies, and name every file that is not where its program has put it."""
-        shelter, wanted = self._shelter, self._known | self._wanted
+        aside_files, wanted = self._aside_files, self._known | self._wanted
         for ino in (*self._copies, *self._real):
-            await shelter.learn(wanted, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
+            await aside_files.learn(wanted, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
         real = wanted | self._real
         for ino, (draft, file) in self._copies.items():
             try:
-                await shelter.keep(draft, wanted.get(ino, (0, unknown_name(ino))), wanted, real, file)
+                await aside_files.keep(draft, wanted.get(ino, (0, unknown_name(ino))), wanted, real, file)
             finally:
                 if file is not None:
-                    shelter.files.resume(file)
+                    aside_files.files.resume(file)
         for ino, name in self._wanted.items() if self._real else ():
             why = self._reason(ino, wanted)
             if why and ino not in self._copies and (ino in self._real or ino not in self._directories):
                 self.affected.add(ino)
-                shelter.tell(shelter.path(name, wanted), shelter.place(real[ino], real), why)
+                aside_files.report(aside_files.path(name, wanted), aside_files.place(real[ino], real), why)
 
     def _reason(self, ino: int, names: dict[int, Name]) -> str:
         """Why the inode or a directory above it has another name; empty if none has."""

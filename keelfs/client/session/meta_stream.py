@@ -137,7 +137,7 @@ async def _open(
 def explained(ended: Disconnected) -> StreamEnded:
     """Say what the end of a stream means and what to do about it."""
     if ended.end is not None:
-        return _told(ended.end)
+        return _from_end_frame(ended.end)
     match ended.cause:
         case NotOurs(received=received):
             return _not_ours(received)
@@ -155,7 +155,7 @@ def explained(ended: Disconnected) -> StreamEnded:
             return StreamEnded(StreamEnd.LOST, _CLOSED)
 
 
-def _told(end: pb.End) -> StreamEnded:
+def _from_end_frame(end: pb.End) -> StreamEnded:
     """Translate the server's last frame."""
     what = _BY_REASON.get(end.reason)
     if what is None:

@@ -110,7 +110,7 @@ class FrameReceiver:
         if now_s >= lease.lapses_s:  # the frame may be old, too; its requests are sent again
             self.check_lease()
             return
-        self.time.told(frame.now_ns)
+        self.time.observe(frame.now_ns)
         if frame.renewed:
             lease.renewed()
         notifications = frame.notifications
@@ -170,7 +170,7 @@ class FrameReceiver:
         """Send a frame that can wait. At a leader with thousands of sessions, it travels with the next renewal, unless a newer
         one replaces it."""
         if self._dialer.sessions < _PIGGYBACK_FROM:
-            self._sender.tell(frame)
+            self._sender.send_frame(frame)
         else:
             self._piggyback = frame.SerializeToString()
 

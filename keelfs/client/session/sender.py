@@ -117,7 +117,7 @@ class RequestSender:
 
     # frames without requests
 
-    def tell(self, frame: pb.ClientFrame) -> None:
+    def send_frame(self, frame: pb.ClientFrame) -> None:
         """Send a frame ahead of the queued requests. Does nothing without a stream."""
         self.write(frame.SerializeToString())
 
@@ -224,7 +224,7 @@ class RequestSender:
             return
         self._release_tries += 1
         if self._release_tries >= RELEASE_TRIES:
-            self._session.insist_on_releases()
+            self._session.force_releases()
         self._frame_due = True
         self.wake()
         self._release_timer = self._clock.call_later(RELEASE_WAIT_S, self._send_releases)

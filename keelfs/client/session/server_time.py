@@ -16,18 +16,18 @@ class ServerTime:
     """Continues the time of the last frame. That was on its way for a while, so the estimate is never ahead of the leader, and
     never behind a change that the leader has answered."""
 
-    __slots__ = ("_last_ns", "_monotonic_ns", "_told_at_ns", "_told_ns")
+    __slots__ = ("_last_ns", "_monotonic_ns", "_observed_at_ns", "_observed_ns")
 
     def __init__(self, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._monotonic_ns = monotonic_ns
-        self._told_ns, self._told_at_ns, self._last_ns = time.time_ns(), monotonic_ns(), 0
+        self._observed_ns, self._observed_at_ns, self._last_ns = time.time_ns(), monotonic_ns(), 0
 
-    def told(self, now_ns: int) -> None:
+    def observe(self, now_ns: int) -> None:
         """A frame has arrived with this time; 0: with none."""
         if now_ns:
-            self._told_ns, self._told_at_ns = now_ns, self._monotonic_ns()
+            self._observed_ns, self._observed_at_ns = now_ns, self._monotonic_ns()
 
     def now_ns(self) -> int:
-        passed_ns = self._monotonic_ns() - self._told_at_ns
-        self._last_ns = following(self._last_ns, self._told_ns + passed_ns - (passed_ns >> _SLOWER_BITS))
+        passed_ns = self._monotonic_ns() - self._observed_at_ns
+        self._last_ns = following(self._last_ns, self._observed_ns + passed_ns - (passed_ns >> _SLOWER_BITS))
         return self._last_ns

@@ -101,7 +101,7 @@ class Session:
         self._held: dict[int, int] = {}
         self._released: dict[int, None] = {}  # no longer held, but the service was not told yet
         self._openings_in_flight = 0
-        self._insist = False
+        self._forces_releases = False
 
     @property
     def unanswered(self) -> int:
@@ -110,7 +110,7 @@ class Session:
     @property
     def wants_frame(self) -> bool:
         """Whether there are requests to send, or releases that must not wait any longer."""
-        return bool(self._waiting) or (self._insist and bool(self._released) and not self._openings_in_flight)
+        return bool(self._waiting) or (self._forces_releases and bool(self._released) and not self._openings_in_flight)
 
     @property
     def has_releases(self) -> bool:
@@ -182,7 +182,7 @@ class Session:
     def next_frame(self, *, due: bool = False) -> bytes | None:
         """The next frame, or None if there is nothing to send. `due`: always return a frame, even an empty one."""
         releases = b""
-        if self._released and not self._openings_in_flight and (due or self._insist or self._waiting):
+        if self._released and not self._openings_in_flight and (due or self._forces_releases or self._waiting):
             releases = self._next_releases()
         parts = self._next_requests()
         if releases:
@@ -207,7 +207,7 @@ class Session:
                 break
             if self.in_flight and self._in_flight_bytes + cost > limits.in_flight_bytes:
                 break
-            if pending.opens and self._insist and self._released:
+            if pending.opens and self._forces_releases and self._released:
                 break
             waiting.popleft()
             if pending.seq == 0 and pending.future.done():
@@ -225,7 +225,7 @@ class Session:
         inodes = list(self._released)[: self._limits.frame_released]
         for ino in inodes:
             del self._released[ino]
-        self._insist = self._insist and bool(self._released)
+        self._forces_releases = self._forces_releases and bool(self._released)
         return _RELEASED + _varint(8 * len(inodes)) + struct.pack(f"<{len(inodes)}Q", *inodes)
 
     # responses
@@ -300,9 +300,9 @@ class Session:
             del self._held[ino]
             self._released[ino] = None
 
-    def insist_on_releases(self) -> None:
+    def force_releases(self) -> None:
         """Releases have waited long enough: send no more opening requests until they are sent."""
-        self._insist = bool(self._released)
+        self._forces_releases = bool(self._released)
 
     # streams
 
@@ -326,16 +326,16 @@ class Session:
         """The leader has accepted an attach."""
         self.id, self.secret = attached.session, attached.secret
 
-    def holds_only(self, told: Iterable[int]) -> bool:
+    def holds_only(self, listed: Iterable[int]) -> bool:
         """Whether all held inodes are among those that an attach has listed."""
-        return self._held.keys() <= set(told)
+        return self._held.keys() <= set(listed)
 
-    def resume(self, told: Iterable[int]) -> None:
-        """A new stream has resumed the session: send all unanswered requests again. `told`: the inodes that the attach listed
+    def resume(self, listed: Iterable[int]) -> None:
+        """A new stream has resumed the session: send all unanswered requests again. `listed`: the inodes that the attach listed
         as held open. Only those of them that were released since then have to be reported as released."""
         self.is_dormant = False
-        self._released = {ino: None for ino in told if ino not in self._held}
-        self._insist = False
+        self._released = {ino: None for ino in listed if ino not in self._held}
+        self._forces_releases = False
         self.in_flight = self._in_flight_bytes = self._openings_in_flight = 0
         for pending in [p for p in self._pending.values() if p.seq == 0 and p.future.done()]:
             del self._pending[pending.id]

@@ -27,7 +27,7 @@ _FULL_S: Final = 60.0
 
 
 class Loader(abc.ABC):
-    """`room_bytes`: about how much the destination can hold."""
+    """`capacity_bytes`: about how much the destination can hold."""
 
     def __init__(self, settings: DataSettings, clock: Clock) -> None:
         self._clock = clock
@@ -38,7 +38,7 @@ class Loader(abc.ABC):
 
     @property
     @abc.abstractmethod
-    def room_bytes(self) -> int: ...
+    def capacity_bytes(self) -> int: ...
 
     @abc.abstractmethod
     async def holds(self, block: Block) -> bool: ...
@@ -89,7 +89,7 @@ class DiskLoader(Loader):
         self._source = source
 
     @property
-    def room_bytes(self) -> int:
+    def capacity_bytes(self) -> int:
         return self.cache.limit_bytes
 
     async def holds(self, block: Block) -> bool:
@@ -122,7 +122,7 @@ class GroupLoader(Loader):
         self._own_bytes = own_bytes
 
     @property
-    def room_bytes(self) -> int:
+    def capacity_bytes(self) -> int:
         return self._own_bytes * sum(one.weight > 0 for one in self.group.membership.members.values())
 
     async def holds(self, block: Block) -> bool:

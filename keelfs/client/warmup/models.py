@@ -57,7 +57,7 @@ class ModelPrefetch:
         """A read at `offset` of an open file with `size` bytes waits for a block that is not cached."""
         reading = self._open.get(ino) or self._open.setdefault(ino, _Reading())
         reading.chunk = offset // CHUNK_BYTES
-        if reading.task is None and size <= PINNED_SHARE * self._loader.room_bytes:
+        if reading.task is None and size <= PINNED_SHARE * self._loader.capacity_bytes:
             reading.missed.add(ref)
             if len(reading.missed) >= _MISSED_BLOCKS:
                 reading.task = asyncio.create_task(self._load(ino, size, reading))

@@ -129,7 +129,7 @@ class SamplePrefetch:
             directory, ino = self._waiting.popleft()
             survey = self._surveys.get(directory) or await self._survey(directory)
             files = min(_FILES_PER_MISS * self._misses, _WINDOW_FILES_MAX)
-            window = survey.window(ino, files, any_order=2 * self._loaded_bytes < self._loader.room_bytes)
+            window = survey.window(ino, files, any_order=2 * self._loaded_bytes < self._loader.capacity_bytes)
             for at in range(0, len(window), _MAPS_AT_ONCE):
                 await self._load(window[at : at + _MAPS_AT_ONCE])
         self._waiting.clear()

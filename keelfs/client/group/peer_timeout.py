@@ -25,7 +25,7 @@ from keelfs.client.group.settings import GroupSettings
 _SUSPECTS_MAX: Final = 4096
 
 
-class Patience:
+class PeerTimeout:
     """`clock` returns monotonic seconds. `blame` is told of each owner that was slower than the store."""
 
     def __init__(self, settings: GroupSettings, clock: Callable[[], float], blame: Callable[[Member], None]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.group.patience import Patience
+from keelfs.client.group.peer_timeout import PeerTimeout
 from keelfs.client.group.placement import Member
 from keelfs.client.group.settings import GroupSettings
 
@@ -15,41 +15,41 @@ REF, OWNER = BlockRef(1, 0, 1), Member(b"", "", 0, 1, 0)
 class Reader:
     def __init__(self) -> None:
         self.now_s, self.blamed = 0.0, list[Member]()
-        self.patience = Patience(GroupSettings("g", 1, None, 2, 16, 0.2), lambda: self.now_s, self.blamed.append)
+        self.peer_timeout = PeerTimeout(GroupSettings("g", 1, None, 2, 16, 0.2), lambda: self.now_s, self.blamed.append)
 
     def fetch(self, seconds: float) -> None:
-        with self.patience.own_fetch(REF):
+        with self.peer_timeout.own_fetch(REF):
             self.now_s += seconds
 
 
 @pytest.mark.parametrize(("store_s", "wait_s"), [(0.05, 2), (1, 2), (3, 6), (30, 16)])
 def test_a_read_waits_one_timeout_unless_the_store_is_slow_for_this_process_too(store_s: float, wait_s: float) -> None:
     reader = Reader()
-    assert reader.patience.due_s(0) == 2
+    assert reader.peer_timeout.due_s(0) == 2
     reader.fetch(store_s)
     reader.fetch(0.01)
-    assert reader.patience.due_s(0) == wait_s
+    assert reader.peer_timeout.due_s(0) == wait_s
     reader.now_s += 16
-    assert reader.patience.due_s(0) == 2
+    assert reader.peer_timeout.due_s(0) == 2
 
 
 def test_the_wait_grows_with_a_fetch_that_is_under_way() -> None:
     reader = Reader()
-    with reader.patience.own_fetch(REF):
+    with reader.peer_timeout.own_fetch(REF):
         for reader.now_s in (2, 4, 8):
-            assert reader.patience.due_s(0) == 2 * reader.now_s
+            assert reader.peer_timeout.due_s(0) == 2 * reader.now_s
 
 
 def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
     reader = Reader()
-    reader.patience.suspect(REF, OWNER, 2)
+    reader.peer_timeout.suspect(REF, OWNER, 2)
     reader.fetch(1.9)
-    reader.patience.suspect(REF, OWNER, 2)
-    with pytest.raises(TimeoutError), reader.patience.own_fetch(REF):
+    reader.peer_timeout.suspect(REF, OWNER, 2)
+    with pytest.raises(TimeoutError), reader.peer_timeout.own_fetch(REF):
         raise TimeoutError
     reader.fetch(0.05)
     assert not reader.blamed
-    reader.patience.suspect(REF, OWNER, 2)
+    reader.peer_timeout.suspect(REF, OWNER, 2)
     reader.fetch(0.05)
     assert reader.blamed == [OWNER]
 
@@ -57,13 +57,13 @@ def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
 def test_the_time_of_read_ahead_counts_from_when_a_program_needs_the_block() -> None:
     """Otherwise the readers of a busy group would turn to the store although no program waits."""
     reader = Reader()
-    ended = reader.patience.read_ahead(REF)
+    ended = reader.peer_timeout.read_ahead(REF)
     reader.now_s = 5
-    assert (reader.patience.due_s(0, REF), reader.patience.due_s(0)) == (5.25, 2)
-    assert reader.patience.due_s(-11, REF) == 5
-    reader.patience.needed(REF)
+    assert (reader.peer_timeout.due_s(0, REF), reader.peer_timeout.due_s(0)) == (5.25, 2)
+    assert reader.peer_timeout.due_s(-11, REF) == 5
+    reader.peer_timeout.needed(REF)
     reader.now_s = 6
-    reader.patience.needed(REF)
-    assert reader.patience.due_s(0, REF) == 7
+    reader.peer_timeout.needed(REF)
+    assert reader.peer_timeout.due_s(0, REF) == 7
     ended(None)
-    assert reader.patience.due_s(0, REF) == 2
+    assert reader.peer_timeout.due_s(0, REF) == 2

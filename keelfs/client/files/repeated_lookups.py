@@ -21,7 +21,7 @@ HOLD_S: Final = 5.0
 _PIDS_MAX: Final = 1000
 
 
-class SecondLooks:
+class RepeatedLookups:
     """`release` gives up one hold of the session on an inode."""
 
     def __init__(self, release: Callable[[int], None]) -> None:

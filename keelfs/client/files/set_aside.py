@@ -62,7 +62,7 @@ class OpenFiles(Protocol):
     def resume(self, file: OpenFile) -> None: ...
 
 
-class Shelter:
+class SetAsideFiles:
     """For one client. `top`: its mountpoint or URL. `listing`: a file that gets a line for each file, for `keelfs umount`."""
 
     def __init__(
@@ -123,7 +123,7 @@ class Shelter:
     def place(self, name: Name, names: Mapping[int, Name]) -> str:
         return f"{self._top}/{self.path(name, names)}"
 
-    def tell(self, path: str, place: str, why: str) -> None:
+    def report(self, path: str, place: str, why: str) -> None:
         self.count += 1
         one = SetAside(_printable(path), _printable(place))
         self.named.append(one)
@@ -146,7 +146,7 @@ class Shelter:
         made = await self._change(mkdir=pb.MkDir(parent=self.meta.root, name=name, mode=0o700, cred=_owner(attr)))
         ino = self._of_user[uid] = Attr(made.attr).ino
         if made.HasField("lease"):
-            self.meta.sender.tell(pb.ClientFrame(returned=[ino]))
+            self.meta.sender.send_frame(pb.ClientFrame(returned=[ino]))
         self._private[ino] = (self.meta.root, name)
         return ino
 
@@ -212,12 +212,12 @@ class Shelter:
             with contextlib.suppress(FsError):
                 parent = name[0] if is_beside else await self.private_directory(draft.attr)
                 await self._to_volume(draft, (parent, aside))
-                self.tell(path, self.place((parent, aside), real), draft.reason)
+                self.report(path, self.place((parent, aside), real), draft.reason)
                 return
         problem = ""
         for base in self._local_bases(draft.attr.fields.uid):
             try:
-                self.tell(path, await self._to_disk(draft, base, aside), draft.reason)
+                self.report(path, await self._to_disk(draft, base, aside), draft.reason)
                 return
             except OSError as error:
                 problem = str(error)
