@@ -1,6 +1,6 @@
 """What the next worker of a mount must know about passthrough, as notes in the takeover records.
 
-The handles are noted here again, because the takeover records drop those that have lost writes, and the kernel still counts them.
+The handles are noted here again: the takeover records drop those that have lost writes, but the kernel still counts them.
 """
 
 from __future__ import annotations

@@ -126,7 +126,7 @@ async def start_data_path(
 def enable_set_aside(
     meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None
 ) -> SetAsideFiles:
-    """From now on, files are set aside if the volume refuses their changes. `top`, `listing`: see SetAsideFiles."""
+    """From now on, set files aside if the volume refuses their changes. `top`, `listing`: see SetAsideFiles."""
     aside_files = files.io.aside_files = SetAsideFiles(meta, data, files.io, files.cache.dirs, top, listing)
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(aside_files)

@@ -83,7 +83,7 @@ class LocalCopies(Protocol):
 
 
 class FileSystem:
-    """Implements Operations. Create it on the event loop that makes all calls. `reservation`: the quota that data commits draw on."""
+    """Implements Operations. Create it on the event loop that makes all calls. `reservation`: the quota for commits."""
 
     has_lost = False
     copies: LocalCopies | None = None  # with passthrough

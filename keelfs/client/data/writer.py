@@ -2,9 +2,9 @@
 
 Rules
  - A write returns as soon as its data is copied, once, into the block that will be uploaded. A full block is uploaded at once.
- - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` closes the
-   dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on top,
-   and `flush` does not wait for it.
+ - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` closes
+   the dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on
+   top, and `flush` does not wait for it.
  - Under a lease, the commit of a small file carries its data, and the journal stores it in the background.
  - Appended data is committed last, in the order of writing and as an append: the metadata service decides its offset when it
    orders the commits. If the answer to such a commit is lost, it is not repeated, because the data could be appended twice.

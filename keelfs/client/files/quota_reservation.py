@@ -41,7 +41,7 @@ STEP_MAX: Final = 64 << 20
 PLACE_S: Final = 30.0
 PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
-_RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return quota_bytes
+_RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return quota
 GIVE_UP_S: Final = 10.0
 
 
@@ -114,8 +114,8 @@ class QuotaReservation:
         return self._draw(cover, growth)
 
     async def claim(self, file: OpenFile, offset: int, length: int) -> int:
-        """Take quota for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller holds
-        `file.exclusive`. Raises FsError: EDQUOT or ENOSPC if there is no quota, or any other error of the metadata service."""
+        """Take quota for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller
+        holds `file.exclusive`. Raises FsError: EDQUOT or ENOSPC at a limit, or any other error of the metadata service."""
         until, backoff = self._now() + GIVE_UP_S, Backoff(_RETRY)
         while True:
             growth = file.data.growth(offset, length)
