@@ -19,7 +19,7 @@ from bench.limits import percentiles
 from bench.load import Session, create, lookup
 from bench.nodes import ThreeNodes, make_volume
 from bench.programs import BenchError
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core.access import grant as grants
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, framed
@@ -41,7 +41,7 @@ FLOODS = ("none", *REQUESTS, "ping", "attach")
 class Flood(NamedTuple):
     kind: str
     address: str
-    tls: TlsFiles
+    tls: ClientTlsFiles
     directory: int
 
 
@@ -57,7 +57,7 @@ async def _rows(nodes: ThreeNodes, scale: float) -> list[dict[str, Any]]:
     assert nodes.tls is not None
     certs, address = nodes.tls.ca.parent, nodes.address()
     make_missing(certs, FLOODER, (), ())
-    tls = TlsFiles(nodes.tls.ca, certs / f"{FLOODER}.crt", certs / f"{FLOODER}.key")
+    tls = ClientTlsFiles(nodes.tls.ca, certs / f"{FLOODER}.crt", certs / f"{FLOODER}.key")
     rows = []
     with contextlib.closing(await Session.attach(address, VOLUME, nodes.tls.context().current())) as victim:
         big = await made(victim, "big")

@@ -15,7 +15,7 @@ from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 
 LEADER = "leader"
@@ -34,7 +34,7 @@ class OneNode:
     """A server on a fresh directory, on loopback without TLS."""
 
     name = "keelfs1"
-    tls: TlsFiles | None = None
+    tls: ClientTlsFiles | None = None
 
     def __init__(self, home: Path, profile: Path | None = None, *, changelog: bool = True) -> None:
         """`profile`: where a cProfile of the server is written at its end. `changelog`: it keeps one."""
@@ -97,7 +97,7 @@ class ThreeNodes:
         self._home = home / "keelfs3"
         self._cluster: Supervisor | None = None
         self._plan: local_plan.LocalPlan | None = None
-        self.tls: TlsFiles | None = None
+        self.tls: ClientTlsFiles | None = None
 
     def start(self) -> None:
         try:

@@ -56,7 +56,7 @@ from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.kernel.watchdog import watchdog
-from keelfs.fuseclient.passthrough.copies import Limits
+from keelfs.fuseclient.passthrough.copies import CopyLimits
 from keelfs.fuseclient.passthrough.lifetime import passing_through
 from keelfs.fuseclient.storing_status import listing_of, storing_status
 from keelfs.objects.durations import StoreMeter
@@ -350,7 +350,7 @@ def _passthrough(
     # A file that was read is copied only if its blocks can still be here. Otherwise the store would send them twice.
     is_near = is_local(meta.settings.mirror_store or meta.settings.store_url)
     read_bytes = config.passthrough_bytes if is_near else config.cache_bytes
-    limits = Limits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted)
+    limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted)
     return passing_through(files, driver, MetaSliceService(meta), limits, config.cache_dir, config.worker)
 
 

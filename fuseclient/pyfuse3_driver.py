@@ -36,7 +36,7 @@ from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
 from keelfs.client.files.permission import keeps_setgid
-from keelfs.client.operations import Caller, Changes, Operations
+from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
@@ -225,7 +225,7 @@ class Adapter(pyfuse3.Operations):
         return self._attributes(attr)
 
     async def setattr(self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any) -> Any:
-        changes = Changes(
+        changes = AttrChanges(
             valid=sum(bit for name, bit in _FIELDS if getattr(fields, name)),
             mode=attr.st_mode,
             uid=attr.st_uid,

@@ -16,7 +16,7 @@ from typing import Any, Final
 from jepsen.defects import patch, trusts_strangers
 from keelfs.cli.main import main as keelfs
 from keelfs.client.group import answers, protocol
-from keelfs.client.group.membership import Membership
+from keelfs.client.group.membership import GroupMembership
 from keelfs.objects import block
 
 IMPOSTOR: Final = "impostor"
@@ -42,7 +42,7 @@ def forge(kind: str) -> None:
 
     patch(answers.Answers, answer=answer)
     if kind == IMPOSTOR:
-        patch(Membership, secret_with=lambda membership, member: bytes(_KEY_BYTES))
+        patch(GroupMembership, secret_with=lambda membership, member: bytes(_KEY_BYTES))
         trusts_strangers()
 
 

@@ -21,7 +21,7 @@ import grpc
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TLS_ADVICE, Access, TlsFiles
+from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protos import (
@@ -90,7 +90,7 @@ class AdminClient:
         addresses: str | Sequence[str],
         timeout_s: float = _TIMEOUT_S,
         *,
-        tls: TlsFiles | None = None,
+        tls: ClientTlsFiles | None = None,
         insecure: bool = False,
         hurried: bool = False,
     ) -> None:

@@ -27,7 +27,7 @@ from bench.sessions.shared_time import SharedTime
 from bench.sessions.simulated import SimulatedMount
 from keelfs.base import descriptor_limit
 from keelfs.base.log import configure_logs
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
@@ -84,7 +84,7 @@ class _Mounts:
         if signer is None:
             self._access = [settings().access(url.addresses)] * count
         else:
-            tls = TlsFiles(signer.with_name("ca.crt")).context()
+            tls = ClientTlsFiles(signer.with_name("ca.crt")).context()
             self._access = [Access(tls, token=TokenSource(one)) for one in _tokens(signer, url, count)]
 
     async def attach(self) -> int:

@@ -11,7 +11,7 @@ import grpc
 from google.protobuf import message_factory
 
 from bench.programs import BenchError
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protocol import wire
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -33,7 +33,7 @@ _TIMEOUT_S: Final = 600.0
 class Session:
     """One session. Methods raise BenchError if the server ends it."""
 
-    def __init__(self, address: str, tls: TlsFiles, **attach: Any) -> None:
+    def __init__(self, address: str, tls: ClientTlsFiles, **attach: Any) -> None:
         host, _, port = address.rpartition(":")
         line = socket.create_connection((host, int(port)), _TIMEOUT_S)
         line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -98,7 +98,7 @@ class Session:
 
 
 class Admin:
-    def __init__(self, address: str, tls: TlsFiles) -> None:
+    def __init__(self, address: str, tls: ClientTlsFiles) -> None:
         options = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
         self._channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(*tls.read()), options)
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from bench.programs import BenchError
 from bench.worst.client import Admin, Ask, Session, ino_of
 from bench.worst.leader import Leader
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
 from keelfs.core import model
 from keelfs.core.access import grant as grants
@@ -86,7 +86,7 @@ class Inputs:
 
     def session(self, **attach: Any) -> Session:
         certs = self.leader.plan.certs
-        tls = TlsFiles(self.leader.plan.client_tls.ca, certs / f"{TENANT}.crt", certs / f"{TENANT}.key")
+        tls = ClientTlsFiles(self.leader.plan.client_tls.ca, certs / f"{TENANT}.crt", certs / f"{TENANT}.key")
         return Session(self.leader.node.listen, tls, volume=VOLUME, subdir=TENANT.encode(), **attach)
 
     def limit(self, ino: int) -> None:

@@ -25,9 +25,9 @@ from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_SIZE,
     OPEN_KILL_PRIV,
+    AttrChanges,
     Buffer,
     Caller,
-    Changes,
     DirItem,
     LockRange,
     Opened,
@@ -207,7 +207,7 @@ def _setattr(port: Port, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
     valid = r.valid & _NOT_A_CHANGE
     if valid & FATTR_SIZE and _kills(port, ino, caller):
         valid |= FATTR_KILL_SUIDGID
-    changes = Changes(
+    changes = AttrChanges(
         valid=valid,
         mode=r.mode,
         uid=r.uid,

@@ -23,7 +23,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.files.open_files import flags_of
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import Buffer, Caller, Changes, DirItem, LockRange, Opened, Operations, OperationsWrapper
+from keelfs.client.operations import AttrChanges, Buffer, Caller, DirItem, LockRange, Opened, Operations, OperationsWrapper
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN, Copies
 from keelfs.fuseclient.passthrough.copy import Copy
 from keelfs.protos import meta_pb2 as pb
@@ -150,7 +150,7 @@ class PassthroughCalls(OperationsWrapper):
         file = self._cache.files.get(ino)
         return 0 if file is None else file.data.size
 
-    def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]:
+    def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Awaitable[Attr]:
         return self._changing(ino, self._inner.attributes.setattr(ino, changes, fh, caller))
 
     def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]:

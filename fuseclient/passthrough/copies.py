@@ -46,7 +46,7 @@ _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class CopyLimits:
     """`read_bytes`: the largest file that gets a copy by being read. `reserve_bytes` stay free on the disk. `is_plain` says
     whether the volume's data may be on the disk unencrypted."""
 
@@ -62,7 +62,7 @@ class Copies:
         parts: Parts,
         directory: CopyDirectory,
         registrar: Registrar,
-        limits: Limits,
+        limits: CopyLimits,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.handles = KernelHandles(parts.records)

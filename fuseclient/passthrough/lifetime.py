@@ -15,7 +15,7 @@ from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
 from keelfs.fuseclient.passthrough.calls import PassthroughCalls
-from keelfs.fuseclient.passthrough.copies import Copies, Limits
+from keelfs.fuseclient.passthrough.copies import Copies, CopyLimits
 from keelfs.fuseclient.passthrough.copy import Parts
 from keelfs.fuseclient.passthrough.directory import CopyDirectory, new_path
 from keelfs.fuseclient.passthrough.records import PassthroughNotes
@@ -30,7 +30,12 @@ _log = get_logger(__name__)
 
 @contextlib.asynccontextmanager
 async def passing_through(
-    files: FileSystem, driver: KernelDriver, slices: MetaSliceService, limits: Limits, cache_dir: Path, worker: Worker | None
+    files: FileSystem,
+    driver: KernelDriver,
+    slices: MetaSliceService,
+    limits: CopyLimits,
+    cache_dir: Path,
+    worker: Worker | None,
 ) -> AsyncIterator[None]:
     """Enter this before the first request. After an exception the copies stay, for the next worker."""
     records = PassthroughNotes(None if worker is None else worker.records.notes)
@@ -53,7 +58,7 @@ def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:
     return KernelRegistrar(driver.fd)
 
 
-def _directory(records: PassthroughNotes, limits: Limits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
+def _directory(records: PassthroughNotes, limits: CopyLimits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
     """None: the mount goes without passthrough. A successor continues it whatever its own options are."""
     path = records.directory()
     if path is None and limits.total_bytes and continues:

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.requests import Requests
+from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Record, Slots
-from keelfs.fuseclient.takeover.writes import FileWrites, Writes
+from keelfs.fuseclient.takeover.writes import FileWrites, RecordedWrites
 from keelfs.protos import meta_pb2 as pb
 
 #: Changes that a successor need not complete. It treats their seqs as answered.
@@ -33,7 +33,7 @@ class SavedSession(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Change:
+class RecordedChange:
     """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`."""
 
     request: pb.Request
@@ -47,15 +47,15 @@ class Change:
     seq: int = 0
 
 
-class Changes:
-    def __init__(self, slots: Slots, requests: Requests, writes: Writes) -> None:
+class RecordedChanges:
+    def __init__(self, slots: Slots, requests: RecordedRequests, writes: RecordedWrites) -> None:
         self._slots = slots
         self._requests = requests
         self._writes = writes
         self.session: SavedSession | None = None
         self._session_slot: int | None = None
-        self.sent: dict[int, Change] = {}  # by seq
-        self.unsent: dict[int, Change] = {}  # made under a lease; by the id() of the request
+        self.sent: dict[int, RecordedChange] = {}  # by seq
+        self.unsent: dict[int, RecordedChange] = {}  # made under a lease; by the id() of the request
         self.loss_slot: int | None = None
 
     # --- loading
@@ -67,7 +67,7 @@ class Changes:
 
     def load(self, found: list[Record]) -> None:
         """Call this after loading the writes and outcomes. A change that was recorded again with its seq may be there twice."""
-        by_order: dict[int, Change] = {}
+        by_order: dict[int, RecordedChange] = {}
         for record in sorted(found, key=lambda one: (one.order, kinds.CHANGE_HEAD.unpack_from(one.head))):
             seq, unique, mark = kinds.CHANGE_HEAD.unpack_from(record.head)
             request = pb.Request.FromString(self._slots.data(record.slot))
@@ -76,7 +76,7 @@ class Changes:
             if record.order in by_order:
                 self._drop(by_order[record.order])
             kind = request.WhichOneof("op") or ""
-            by_order[record.order] = Change(request, kind, record.order, unique, response, file, mark, record.slot, seq)
+            by_order[record.order] = RecordedChange(request, kind, record.order, unique, response, file, mark, record.slot, seq)
         for change in by_order.values():
             if change.seq:
                 self.sent[change.seq] = change
@@ -166,13 +166,13 @@ class Changes:
                 self.note_loss()
                 self._drop(change)
 
-    def _new(self, request: pb.Request, kind: str, unique: int) -> Change:
-        change = Change(request, kind, self._slots.next_order(), unique)
+    def _new(self, request: pb.Request, kind: str, unique: int) -> RecordedChange:
+        change = RecordedChange(request, kind, self._slots.next_order(), unique)
         if kind == "commit_slices":
             change.file, change.mark = self._writes.committing.get(request.commit_slices.ino, (None, 0))
         return change
 
-    def _record(self, change: Change) -> None:
+    def _record(self, change: RecordedChange) -> None:
         head = kinds.CHANGE_HEAD.pack(change.seq, change.unique, change.mark) + change.response
         slot = self._slots.put(kinds.CHANGE, change.order, head, change.request.SerializeToString())
         self._drop(change)
@@ -180,18 +180,18 @@ class Changes:
         if change.response and change.file is not None:
             self._took_effect(change, b"")
 
-    def _took_effect(self, change: Change, response: bytes) -> None:
+    def _took_effect(self, change: RecordedChange, response: bytes) -> None:
         if change.file is not None:
             change.file.committed(change.mark, append=change.request.commit_slices.append)
         elif change.unique:
             self._requests.keep(change.unique, change.kind, response)
 
-    def _failed(self, change: Change) -> None:
+    def _failed(self, change: RecordedChange) -> None:
         """The change is lost, or its outcome is unknown."""
         if change.response:
             self.note_loss()
         self._requests.keep(change.unique, change.kind, _UNKNOWN, again=True)
 
-    def _drop(self, change: Change) -> None:
+    def _drop(self, change: RecordedChange) -> None:
         if change.slot is not None:
             self._slots.drop(change.slot)

@@ -14,7 +14,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import FATTR_CTIME
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.session import NEVER, Limits, Session
+from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover.changes import SavedSession
@@ -43,7 +43,7 @@ class RecordedSession(Session):
     no lock, so until the first attach an expiry is not recorded. `was_dormant`: the session has expired in this process."""
 
     def __init__(self, records: TakeoverRecords, *, is_on_trial: bool) -> None:
-        super().__init__(Limits())
+        super().__init__(FrameLimits())
         self.was_dormant = False
         self._is_on_trial = is_on_trial
         self._records = records

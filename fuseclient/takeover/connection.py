@@ -55,7 +55,7 @@ def load_saved(directory: Path) -> Saved | None:
         return None
 
 
-class Connection:
+class FuseConnection:
     """`saved`: None until INIT is answered. `first`: a request that was read and must be served. `buffer`: shared memory that
     holds the last request read, for kernels that cannot send requests again."""
 

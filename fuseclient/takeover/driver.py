@@ -19,7 +19,7 @@ from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import OnSignal, Port, Reply, Route
-from keelfs.fuseclient.takeover.connection import Connection
+from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
 
@@ -50,7 +50,7 @@ class RecordingDriver(KernelDriver):
 
     def __init__(
         self,
-        connection: Connection,
+        connection: FuseConnection,
         operations: Operations,
         caches: MetadataCache,
         options: DriverOptions,

@@ -70,7 +70,7 @@ class Command(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class HolderPlan:
     """`attach`: another process mounts and unmounts. `fd`: the descriptor from a worker whose holder has died."""
 
     directory: Path
@@ -82,7 +82,7 @@ class Plan:
 
 
 class Holder:
-    def __init__(self, plan: Plan, command: Command) -> None:
+    def __init__(self, plan: HolderPlan, command: Command) -> None:
         self._plan = plan
         self._command = command
         self._fd = plan.fd

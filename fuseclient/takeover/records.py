@@ -20,11 +20,11 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.changes import Changes
+from keelfs.fuseclient.takeover.changes import RecordedChanges
 from keelfs.fuseclient.takeover.notes import Notes
-from keelfs.fuseclient.takeover.requests import Requests
+from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
-from keelfs.fuseclient.takeover.writes import Writes
+from keelfs.fuseclient.takeover.writes import RecordedWrites
 
 RECORDS_FILE: Final = "records"
 
@@ -45,9 +45,9 @@ class TakeoverRecords:
     def __init__(self, slots: Slots) -> None:
         """Raises Damaged."""
         self.slots = slots
-        self.requests = Requests(slots)
-        self.writes = Writes(slots, self.requests)
-        self.changes = Changes(slots, self.requests, self.writes)
+        self.requests = RecordedRequests(slots)
+        self.writes = RecordedWrites(slots, self.requests)
+        self.changes = RecordedChanges(slots, self.requests, self.writes)
         self.notes = Notes(slots)
         self.handles: dict[int, OpenHandle] = {}
         self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle

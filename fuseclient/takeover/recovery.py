@@ -17,7 +17,7 @@ from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.records import TakeoverRecords
-from keelfs.fuseclient.takeover.writes import Write, Writes
+from keelfs.fuseclient.takeover.writes import RecordedWrite, RecordedWrites
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def _open(records: TakeoverRecords, worker: WorkerSession, files: FileSystem, at
     return opened
 
 
-async def _write_again(writes: Writes, file: OpenFile) -> None:
+async def _write_again(writes: RecordedWrites, file: OpenFile) -> None:
     left = writes.inherited.get(file.ino)
     while left is not None and (write := left.oldest()) is not None:
         if write.size and file.data.mixes(_offset(file, write), write.size, write.append):  # another mount has cut the file
@@ -102,7 +102,7 @@ async def _write_again(writes: Writes, file: OpenFile) -> None:
             await waiting
 
 
-def _offset(file: OpenFile, write: Write) -> int:
+def _offset(file: OpenFile, write: RecordedWrite) -> int:
     return file.data.append_at if write.append or not write.size else write.offset
 
 

@@ -21,7 +21,7 @@ SERIES_S: Final = 30.0
 _TRIES: Final = ""
 
 
-class Requests:
+class RecordedRequests:
     def __init__(self, slots: Slots) -> None:
         self._slots = slots
         #: By request: the slots of its records, by the name of the operation.

@@ -31,7 +31,7 @@ from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.takeover.client import WorkerSession
-from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, Connection, Saved
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, FuseConnection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
 from keelfs.fuseclient.takeover.recovery import recover
@@ -98,7 +98,7 @@ class Worker:
             self._lock = lock_for_life(directory)
             if fd is None:
                 (directory / CONNECTION_FILE).unlink(missing_ok=True)
-            self._connection = None if fd is None else Connection(directory, fd)
+            self._connection = None if fd is None else FuseConnection(directory, fd)
         except OSError as error:
             raise ClientError(f"cannot use the state directory {directory}: {error.strerror}") from error
         self._saved = None if self._connection is None else self._connection.saved
@@ -190,13 +190,13 @@ class Worker:
 
     async def _open(
         self, mountpoint: Path, options: kernel_mount.MountOptions, chosen: DriverOptions
-    ) -> tuple[Connection, Saved]:
+    ) -> tuple[FuseConnection, Saved]:
         if self._connection is not None:
             return self._connection, self._saved or self._connection.answer_init(chosen, self._source, "", None)
         mounted = await asyncio.to_thread(kernel_mount.mount, mountpoint, options)
         send_to_holder(self._channel, {"mounted": True}, mounted.fd)
         try:
-            connection = Connection(self.directory, mounted.fd)
+            connection = FuseConnection(self.directory, mounted.fd)
             return connection, connection.answer_init(chosen, self._source, mounted.path, mounted.device)
         except BaseException:
             await asyncio.to_thread(mounted.unmount)

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, Requests
+from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, RecordedRequests
 from keelfs.fuseclient.takeover.slots import Record, Slots
 from keelfs.objects import cipher
 from keelfs.protos import meta_pb2 as pb
@@ -29,7 +29,7 @@ _CONTEXT: Final = b"takeover records"
 _NO_OFFSET: Final = -1  # of a record that only sets the mtime
 
 
-class Write(NamedTuple):
+class RecordedWrite(NamedTuple):
     """`offset`: where this worker has put the data; that of an append differs between workers."""
 
     order: int
@@ -43,16 +43,16 @@ class Write(NamedTuple):
     wrapped_key: bytes = b""
 
 
-class Writes:
+class RecordedWrites:
     """The writes of a mount. `store` flushes all files."""
 
-    def __init__(self, slots: Slots, requests: Requests) -> None:
+    def __init__(self, slots: Slots, requests: RecordedRequests) -> None:
         self.slots = slots
         self.bytes_max = BYTES_MAX
         self.store: Callable[[], Coroutine[None, None, object]] | None = None
         self.files: set[FileWrites] = set()  # those with records
         self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not written again yet
-        self.replaying: Write | None = None
+        self.replaying: RecordedWrite | None = None
         #: By inode: the file whose commit is about to be made, and the order up to which that covers writes.
         self.committing: dict[int, tuple[FileWrites, int]] = {}
         self._data_keys: list[bytes] = []
@@ -69,7 +69,9 @@ class Writes:
         size = len(self.slots.data(record.slot)) - (cipher.TAG_BYTES if key else 0)
         if ino not in self.inherited:
             self.inherited[ino] = self.file(ino)
-        self.inherited[ino].add(Write(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv, key))
+        self.inherited[ino].add(
+            RecordedWrite(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv, key)
+        )
         self._bytes += size + _EXTRA_BYTES
         self._fresh_bytes = self._bytes
         if size:
@@ -89,7 +91,7 @@ class Writes:
             return self.slots.put(kinds.WRITE, order, head, data)
         return self.slots.put(kinds.ENCRYPTED_WRITE, order, head + self._wrapped_key, self._cipher.encrypt(order, data))
 
-    def data(self, write: Write) -> bytes:
+    def data(self, write: RecordedWrite) -> bytes:
         """The bytes of an inherited write. Raises FsError."""
         stored = self.slots.data(write.slot)
         if not write.wrapped_key:
@@ -114,7 +116,7 @@ class Writes:
             self._storing = asyncio.get_running_loop().create_task(self.store())
         return None
 
-    def drop(self, write: Write) -> None:
+    def drop(self, write: RecordedWrite) -> None:
         if write.size and write.unique in self._requests.open:
             self._requests.keep(write.unique, WRITTEN, pb.Response(count=write.size).SerializeToString())
         self.slots.drop(write.slot)
@@ -126,11 +128,11 @@ class FileWrites:
 
     __slots__ = ("_all", "_queues", "ino", "mark")
 
-    def __init__(self, writes: Writes, ino: int) -> None:
+    def __init__(self, writes: RecordedWrites, ino: int) -> None:
         self.ino = ino
         self.mark = 0
         self._all = writes
-        self._queues: tuple[deque[Write], deque[Write]] = (deque(), deque())  # other writes, appends
+        self._queues: tuple[deque[RecordedWrite], deque[RecordedWrite]] = (deque(), deque())  # other writes, appends
 
     def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
         writes = self._all
@@ -140,7 +142,7 @@ class FileWrites:
         order, unique = writes.slots.next_order(), CURRENT.get()
         head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, append, kill_priv)
         slot = writes.put(order, head, data)
-        self.add(Write(order, slot, len(data), offset, unique, mtime_ns, append, kill_priv))
+        self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, append, kill_priv))
         return writes.grown(len(data))
 
     def dated(self, mtime_ns: int) -> None:
@@ -159,7 +161,7 @@ class FileWrites:
         self.committed(mark, append=False)
         self.committed(mark, append=True)
 
-    def add(self, write: Write) -> None:
+    def add(self, write: RecordedWrite) -> None:
         self._queues[write.append].append(write)
         self.mark = write.order
         self._all.files.add(self)
@@ -172,10 +174,10 @@ class FileWrites:
         if not any(self._queues):
             self._all.files.discard(self)
 
-    def oldest(self) -> Write | None:
+    def oldest(self) -> RecordedWrite | None:
         return min((queue[0] for queue in self._queues if queue), default=None)
 
-    def remove(self, oldest: Write) -> None:
+    def remove(self, oldest: RecordedWrite) -> None:
         """Forget a write, whose record another FileWrites has taken."""
         self._queues[oldest.append].popleft()
         self.committed(0, append=False)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from keelfs.api.errors import AnyPath
     from keelfs.api.options import Options
     from keelfs.client.attr import Attr
-    from keelfs.client.operations import Changes
+    from keelfs.client.operations import AttrChanges
 
 T = TypeVar("T")
 FileRange = tuple["AnyPath", int | None, int | None]
@@ -285,7 +285,7 @@ class AsyncVolume:
             await self._change(path, NO_CHANGES._replace(valid=FATTR_SIZE, size=require_size(length)), True)
 
     @on_loop
-    async def _change(self, path: AnyPath, changes: Changes, follow: bool) -> None:
+    async def _change(self, path: AnyPath, changes: AttrChanges, follow: bool) -> None:
         async def change(attr: Attr) -> None:
             paths.require_writable()
             if changes.valid & FATTR_SIZE and stat.S_ISREG(mode_of(attr)):

@@ -15,9 +15,9 @@ from keelfs.api.paths import DOTS, Paths, is_directory, is_gone
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import NS, Attr, times_of
-from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, Changes, DirItem
+from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, AttrChanges, DirItem
 
-NO_CHANGES: Final = Changes(0, 0, 0, 0, 0, 0, 0, 0)
+NO_CHANGES: Final = AttrChanges(0, 0, 0, 0, 0, 0, 0, 0)
 _GETATTRS: Final = 64  # at a time
 
 
@@ -38,7 +38,7 @@ def stat_of(attr: Attr) -> os.stat_result:
     return os.stat_result((f.mode, f.ino, 0, f.nlink, f.uid, f.gid, f.size, f.atime_s, f.mtime_s, f.ctime_s), rest)
 
 
-def new_times(times: tuple[float, float] | None, ns: tuple[int, int] | None) -> Changes:
+def new_times(times: tuple[float, float] | None, ns: tuple[int, int] | None) -> AttrChanges:
     """The arguments of os.utime as a change."""
     if times is not None and ns is not None:
         raise ValueError("give either times or ns, not both")

@@ -8,7 +8,7 @@ from typing import Final, Self
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import Buffer, Caller, Changes
+from keelfs.client.operations import AttrChanges, Buffer, Caller
 
 #: `read` and `write` ask the file system for this much at a time, as the kernel does.
 PIECE_BYTES: Final = 1 << 20
@@ -33,7 +33,7 @@ class FileHandle:
     def getattr(self) -> Awaitable[Attr]:
         return result_of(self.files.attributes.getattr(self.ino, self.fh))
 
-    async def setattr(self, changes: Changes, caller: Caller) -> None:
+    async def setattr(self, changes: AttrChanges, caller: Caller) -> None:
         await self.files.attributes.setattr(self.ino, changes, self.fh, caller)
 
     def read_once(self, offset: int, size: int) -> Awaitable[Sequence[Buffer]]:

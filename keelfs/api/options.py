@@ -11,7 +11,7 @@ from keelfs.api.errors import OsErrors
 from keelfs.base.quantity import parse_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
 from keelfs.client.group.settings import GroupSettings
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.squash import WHO, Squash
 from keelfs.client.volume_url import VolumeUrl
@@ -109,10 +109,10 @@ def _group(name: str, cache_bytes: int) -> GroupSettings | None:
 
 def _access(url: VolumeUrl, site: Settings, options: Options) -> Access:
     is_given = options.keys() & _TLS
-    files = TlsFiles.given(site.tls_ca, site.tls_cert, site.tls_key) if is_given else site.tls_files(url.addresses)
+    files = ClientTlsFiles.given(site.tls_ca, site.tls_cert, site.tls_key) if is_given else site.tls_files(url.addresses)
     token = TokenSource.of_file(Path(site.token_file)) if "token_file" in options else site.token()
     if files is not None and token is not None:
-        files = TlsFiles(files.ca)
+        files = ClientTlsFiles(files.ca)
     return Access(None if files is None else files.context(), site.insecure, token)
 
 

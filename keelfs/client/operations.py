@@ -36,7 +36,7 @@ FIXED_FL: Final = IMMUTABLE_FL | APPEND_FL
 #: All other flags are refused: they promise behaviour that KeelFS does not have (docs/internals/decisions/0008).
 KNOWN_FL: Final = FIXED_FL | NODUMP_FL | NOATIME_FL | SYNC_FL
 
-#: Which attributes a setattr changes, in `Changes.valid` and in meta.proto's SetAttr. From include/uapi/linux/fuse.h.
+#: Which attributes a setattr changes, in `AttrChanges.valid` and in meta.proto's SetAttr. From include/uapi/linux/fuse.h.
 FATTR_MODE: Final = 1 << 0
 FATTR_UID: Final = 1 << 1
 FATTR_GID: Final = 1 << 2
@@ -78,7 +78,7 @@ class DirItem(NamedTuple):
     attr: Attr | None
 
 
-class Changes(NamedTuple):
+class AttrChanges(NamedTuple):
     """The changes of a setattr: `valid` holds FATTR_* bits."""
 
     valid: int
@@ -152,7 +152,7 @@ class AttributeOperations(Protocol):
     """Implemented in files/attributes.py. `fh` is the open file that the call was made on, or None."""
 
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]: ...
-    def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Awaitable[Attr]: ...
+    def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Awaitable[Attr]: ...
     def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None: ...
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]: ...
     def listxattr(self, ino: int, caller: Caller) -> bytes | Awaitable[bytes]:

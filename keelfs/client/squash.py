@@ -22,7 +22,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, Caller, Changes, Opened, OperationsWrapper, member
+from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, AttrChanges, Caller, Opened, OperationsWrapper, member
 from keelfs.protos import meta_pb2 as pb
 
 NOBODY: Final = 65534
@@ -133,7 +133,7 @@ class SquashedCalls(OperationsWrapper):
         is_virtual = virtual is not None and name.startswith(virtual.prefix)
         return self._files.attributes.getxattr(ino, name, caller if is_virtual else self._map(caller))
 
-    async def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Attr:
+    async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
         if not self._maps(caller):
             return await self._files.attributes.setattr(ino, changes, fh, caller)
         if not changes.valid & FATTR_SIZE:

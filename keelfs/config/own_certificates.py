@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from keelfs.tls.contexts import TlsFiles as NodeTlsFiles
+    from keelfs.tls.contexts import TlsFiles
 
 SINGLE_NODE: Final = "server"
 CLIENT: Final = "admin"
@@ -47,8 +47,8 @@ class Note:
     tls_key: str
 
     @property
-    def files(self) -> TlsFiles:
-        return TlsFiles(Path(self.tls_ca), Path(self.tls_cert), Path(self.tls_key))
+    def files(self) -> ClientTlsFiles:
+        return ClientTlsFiles(Path(self.tls_ca), Path(self.tls_cert), Path(self.tls_key))
 
 
 def authority() -> Path:
@@ -56,11 +56,11 @@ def authority() -> Path:
     return _home() / "certs"
 
 
-def of_node(name: str) -> NodeTlsFiles:
+def of_node(name: str) -> TlsFiles:
     """The certificate files for a node called `name` on this machine. Missing files are created, and those that expire within
     90 days replaced. Raises ClientError."""
     from keelfs.tls.certificates import CertificateError, make_missing
-    from keelfs.tls.contexts import TlsFiles as NodeTlsFiles
+    from keelfs.tls.contexts import TlsFiles
 
     directory = authority()
     try:
@@ -72,7 +72,7 @@ def of_node(name: str) -> NodeTlsFiles:
         raise ClientError(f"cannot create a certificate for this server: {error}") from error
     except OSError as error:
         raise ClientError(f"cannot create a certificate for this server: {error.filename}: {error.strerror}") from error
-    return NodeTlsFiles.of(directory, name)
+    return TlsFiles.of(directory, name)
 
 
 def _renew_expiring(path: Path) -> None:
@@ -115,7 +115,7 @@ def forget(addresses: Iterable[str], *, but: str = "") -> None:
             path.unlink(missing_ok=True)
 
 
-def remembered(addresses: Iterable[str]) -> TlsFiles | None:
+def remembered(addresses: Iterable[str]) -> ClientTlsFiles | None:
     """The credentials for the first of these servers that has a note; None without a note."""
     # The server's certificate is valid for both names.
     names = (name for address in addresses for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))

@@ -16,7 +16,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource, token_in
 from keelfs.config import own_certificates
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
@@ -80,10 +80,10 @@ class Settings(BaseSettings):
             return Path(self.cache_dir)
         return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
 
-    def tls_files(self, servers: Iterable[Address | str]) -> TlsFiles | None:
+    def tls_files(self, servers: Iterable[Address | str]) -> ClientTlsFiles | None:
         """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a
         server on this machine has left for its user, else what the file names. Raises ClientError when the parts do not fit."""
-        given = TlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
+        given = ClientTlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
         if any(name in _overrides or os.environ.get(f"KEELFS_{name.upper()}") for name in ("tls_ca", "tls_cert", "tls_key")):
             return given
         return own_certificates.remembered(map(str, servers)) or given
@@ -92,7 +92,7 @@ class Settings(BaseSettings):
         """How this client may talk to these servers. Raises ClientError when the files cannot be used."""
         files, token = self.tls_files(servers), self.token()
         if files is not None and token is not None:
-            files = TlsFiles(files.ca)
+            files = ClientTlsFiles(files.ca)
         return Access(files.context() if files is not None else None, self.insecure, token)
 
     def token(self) -> TokenSource | None:

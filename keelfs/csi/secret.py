@@ -17,7 +17,7 @@ from cryptography import x509
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.core.access.grant import Grant, Mode, Role
 from keelfs.metaserver.access import tokens
@@ -113,7 +113,7 @@ class Secret:
             raise _wrong(f"cannot sign a token: {error}") from None
 
     @contextlib.contextmanager
-    def files(self) -> Iterator[TlsFiles | None]:
+    def files(self) -> Iterator[ClientTlsFiles | None]:
         """The certificates as files in this process's memory, so that the key never reaches a disk. None: without TLS. Raises
         ClientError."""
         if self.insecure:
@@ -125,7 +125,7 @@ class Secret:
                 file = stack.enter_context(open(os.memfd_create(name), "wb", buffering=0))
                 file.write(text.encode())
                 paths.append(Path(f"/proc/self/fd/{file.fileno()}"))
-            files = TlsFiles(*paths)
+            files = ClientTlsFiles(*paths)
             try:
                 files.context()
             except ClientError:

@@ -10,7 +10,7 @@ from typing import Final
 
 from keelfs.admin.node.cluster_view import DEADLINE_S
 from keelfs.admin_client import AdminClient
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
 _TIMEOUT_S: Final = 10.0
@@ -20,7 +20,7 @@ _IDLE_MAX: Final = 4  # for each set of addresses
 class Clients:
     """A pool, because a TLS handshake costs a node more than most calls. Any thread may use it."""
 
-    def __init__(self, addresses: Sequence[str], tls: TlsFiles | None, *, insecure: bool) -> None:
+    def __init__(self, addresses: Sequence[str], tls: ClientTlsFiles | None, *, insecure: bool) -> None:
         self.addresses = tuple(addresses)
         self.tls: Final = tls
         self._insecure = insecure

@@ -20,7 +20,7 @@ from keelfs.tls.certificates import CertificateError, load_certificates, read_fi
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from keelfs.client.session.tls import TlsFiles
+    from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.core.access.grant import Grant
 
 TTL: Final = "12h"
@@ -28,7 +28,7 @@ LINK_S: Final = 600.0
 PER_NAME_MAX: Final = 32
 
 
-def sign_login(files: TlsFiles | None, now_s: float, ttl: str = TTL, *, actions: bool) -> str:
+def sign_login(files: ClientTlsFiles | None, now_s: float, ttl: str = TTL, *, actions: bool) -> str:
     """A token for the owner of a client certificate. Raises ClientError."""
     if files is None or files.cert is None or files.key is None:
         why = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
@@ -56,7 +56,7 @@ class Login:
 class Logins:
     """`files`: the dashboard's own; None if the cluster has no TLS. `clock`: seconds since the epoch."""
 
-    def __init__(self, files: TlsFiles | None, clock: Callable[[], float]) -> None:
+    def __init__(self, files: ClientTlsFiles | None, clock: Callable[[], float]) -> None:
         self._files = files
         self._clock = clock
         self._by_key: dict[str, Login] = {}

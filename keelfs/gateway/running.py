@@ -14,7 +14,7 @@ from keelfs.api.client import Client
 from keelfs.api.options import config_of
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.config.settings import settings
 from keelfs.gateway import serving
@@ -40,8 +40,8 @@ def _access(key: AccessKey, own: Config) -> Access:
         why = f"the access key {key.name} has an identity, but only a cluster with TLS enforces grants; give --tls-ca"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     if key.token_file:
-        return Access(TlsFiles(files.ca).context(), token=TokenSource.of_file(Path(key.token_file)))
-    return Access(TlsFiles(files.ca, Path(key.tls_cert), Path(key.tls_key)).context())
+        return Access(ClientTlsFiles(files.ca).context(), token=TokenSource.of_file(Path(key.token_file)))
+    return Access(ClientTlsFiles(files.ca, Path(key.tls_cert), Path(key.tls_key)).context())
 
 
 async def _connect(own: Config, key: AccessKey, stack: contextlib.AsyncExitStack) -> Tree:

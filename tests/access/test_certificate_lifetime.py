@@ -16,7 +16,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import FsError
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access.grant import Grant, Role
@@ -35,8 +35,8 @@ from tests.waiting import until
 Watched = tuple[MetaClient, CertificateWatch]
 
 
-def files_of(site: Site, name: str) -> TlsFiles:
-    return TlsFiles(site.certs / "ca.crt", site.certs / f"{name}.crt", site.certs / f"{name}.key")
+def files_of(site: Site, name: str) -> ClientTlsFiles:
+    return ClientTlsFiles(site.certs / "ca.crt", site.certs / f"{name}.crt", site.certs / f"{name}.key")
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def token(site: Site) -> str:
 
 
 async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_path: Path) -> None:
-    new, tls, file = add_ca(site.certs), TlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
+    new, tls, file = add_ca(site.certs), ClientTlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
     file.touch(0o600)
     file.write_text(token(site))
     access = Access(tls, token=TokenSource.of_file(file))

@@ -32,7 +32,7 @@ from keelfs.client.data.keyring import unlocked_keyring
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import reads
 from keelfs.core.access.grant import Mode
@@ -105,7 +105,7 @@ class Scene:
     async def opened(self, ino: int, keys: KeySource | None = None) -> Any:
         """The file in a new data path of eve's."""
         certs = self.site.certs
-        access = Access(TlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
+        access = Access(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
         self.stack.push_async_callback(meta.close)
         store = self.stack.enter_context(closing(VolumeStore(meta.settings, UrlSource(meta, lambda: self.now_s))))

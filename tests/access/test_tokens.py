@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session import terms
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.access import tokens
@@ -56,7 +56,7 @@ class Holder:
 
     def __init__(self, site: Site, admin: Peer, top: int, stack: contextlib.AsyncExitStack) -> None:
         self.site, self.certs, self.admin, self.top, self._stack = site, site.certs, admin, top, stack
-        self._tls = TlsFiles(site.certs / "ca.crt").context().current()
+        self._tls = ClientTlsFiles(site.certs / "ca.crt").context().current()
 
     async def attach(self, token: str, subdir: bytes = b"team", **fields: Any) -> Peer:
         peer = Peer(self.site.admin.listen, self._tls)

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.dashboard.logins import sign_login
 from keelfs.tls.certificates import make_missing
 from tests.cluster import Process
 from tests.waiting import DEADLINE_S
 
 
-def files_of(certs: Path, name: str) -> TlsFiles:
+def files_of(certs: Path, name: str) -> ClientTlsFiles:
     """The certificate is made if it is missing."""
     make_missing(certs, name, (), ())
-    return TlsFiles(certs / "ca.crt", certs / f"{name}.crt", certs / f"{name}.key")
+    return ClientTlsFiles(certs / "ca.crt", certs / f"{name}.crt", certs / f"{name}.key")
 
 
 def options_of(certs: Path, name: str) -> list[object]:

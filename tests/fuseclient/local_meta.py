@@ -23,7 +23,7 @@ from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.events import EXPIRED, SessionEvents
 from keelfs.client.session.id_ranges import INODES, SLICES, IdRanges
 from keelfs.client.session.server_time import ServerTime
-from keelfs.client.session.session import Limits, Session
+from keelfs.client.session.session import FrameLimits, Session
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, reads
 from keelfs.core.model import Inode
@@ -111,7 +111,7 @@ class LocalMeta:
         self.held: list[pb.Response] = []
         self.slice_ids = IdRanges(self, SLICES)
         self.inode_ids = IdRanges(self, INODES)
-        self.session = Session(Limits())
+        self.session = Session(FrameLimits())
         self._leases = leases
         self.settings = SimpleNamespace(
             inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None, block_bytes=4 << 20

@@ -15,7 +15,7 @@ from test_filesystem_names import answer, at_once, lookup, make
 from keelfs.base.errors import FsError
 from keelfs.client.cache.staleness import MARKS_MAX
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import Changes
+from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -124,7 +124,7 @@ async def test_an_older_answer_does_not_replace_a_newer_one(fs: FileSystem, meta
     ino = meta.path(b"a").ino
     meta.holding = True
     old = await sent(meta, fs.attributes.getattr(ino, None))
-    new = await sent(meta, fs.attributes.setattr(ino, Changes(1, 0o600, 0, 0, 0, 0, 0, 0), None, USER))
+    new = await sent(meta, fs.attributes.setattr(ino, AttrChanges(1, 0o600, 0, 0, 0, 0, 0, 0), None, USER))
     meta.deliver(-1)
     meta.deliver()
     await asyncio.gather(old, new)

@@ -14,7 +14,7 @@ from test_filesystem_names import answer, at_once, make
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import OPEN_KILL_PRIV, Caller, Changes
+from keelfs.client.operations import OPEN_KILL_PRIV, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
 
 OTHER = Caller(7, 7, 1)
@@ -39,8 +39,8 @@ async def close(fs: FileSystem, ino: int, fh: int) -> None:
     await fs.cache.settled()
 
 
-def times(mtime_ns: int) -> Changes:
-    return Changes(1 << 4 | 1 << 5, 0, 0, 0, 0, mtime_ns, mtime_ns, 0)
+def times(mtime_ns: int) -> AttrChanges:
+    return AttrChanges(1 << 4 | 1 << 5, 0, 0, 0, 0, mtime_ns, mtime_ns, 0)
 
 
 async def test_create_write_close_is_one_create_and_one_commit(fs: FileSystem, meta: LocalMeta) -> None:
@@ -131,7 +131,7 @@ async def test_setting_a_time_does_not_wait_for_the_store(
     assert file.dirty
     assert (attr.fields.size, attr.fields.mtime_s) == (5, tomorrow // NS)
     assert attr.fields.ctime_s < attr.fields.mtime_s
-    chmod = asyncio.ensure_future(fs.attributes.setattr(ino, Changes(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER))
+    chmod = asyncio.ensure_future(fs.attributes.setattr(ino, AttrChanges(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER))
     closing = asyncio.ensure_future(close(fs, ino, fh))
     await asyncio.sleep(0)
     stored.set()
@@ -160,7 +160,7 @@ async def test_a_change_in_the_same_log_entry_as_a_commit_and_after_it_stays(
     await fs.attributes.setattr(ino, times(1234 * NS), fh, USER)
     await stored.wait()
     meta.writes.joins = True
-    await fs.attributes.setattr(ino, Changes(1, 0o751, 0, 0, 0, 0, 0, 0), fh, USER)
+    await fs.attributes.setattr(ino, AttrChanges(1, 0o751, 0, 0, 0, 0, 0, 0), fh, USER)
     assert meta.inode(ino).version == meta.inode(ino).data_version
     told.set()
     await close(fs, ino, fh)
@@ -180,14 +180,14 @@ async def test_a_write_after_the_time_was_set_counts(fs: FileSystem, meta: Local
 async def test_a_setuid_bit_that_is_set_after_the_write_stays(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello", kill=True)
-    await fs.attributes.setattr(ino, Changes(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
+    await fs.attributes.setattr(ino, AttrChanges(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
     await close(fs, ino, fh)
     assert meta.inode(ino).mode & 0o7777 == 0o4755
 
 
 async def test_a_write_takes_the_setuid_bit_at_once(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
-    await fs.attributes.setattr(ino, Changes(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
+    await fs.attributes.setattr(ino, AttrChanges(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
     await write(fs, ino, fh, 0, b"hello", kill=True)
     assert at_once(fs.attributes.getattr(ino, None)).fields.mode & 0o7777 == 0o755
     await close(fs, ino, fh)
@@ -198,7 +198,7 @@ async def test_a_write_takes_the_setuid_bit_at_once(fs: FileSystem, meta: LocalM
 async def test_truncate_after_write(fs: FileSystem, meta: LocalMeta, size: int) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
-    attr = await fs.attributes.setattr(ino, Changes(1 << 3, 0, 0, 0, size, 0, 0, 0), fh, USER)
+    attr = await fs.attributes.setattr(ino, AttrChanges(1 << 3, 0, 0, 0, size, 0, 0, 0), fh, USER)
     expected = b"hello"[:size].ljust(size, b"\0")
     assert attr.fields.size == size
     assert await read(fs, ino, fh) == expected
@@ -211,7 +211,7 @@ async def test_truncate_after_write(fs: FileSystem, meta: LocalMeta, size: int) 
 async def test_open_with_truncate(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
-    await fs.attributes.setattr(ino, Changes(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
+    await fs.attributes.setattr(ino, AttrChanges(1, 0o4755, 0, 0, 0, 0, 0, 0), fh, USER)
     opened = await answer(fs.io.open(ino, os.O_WRONLY | os.O_TRUNC | OPEN_KILL_PRIV, USER))
     assert at_once(fs.attributes.getattr(ino, None)).fields.size == 0
     assert meta.inode(ino).mode & 0o7777 == 0o755
@@ -226,7 +226,7 @@ async def test_writes_wait_while_the_file_is_cut(fs: FileSystem, meta: LocalMeta
     ino, fh = await create(fs)
     await write(fs, ino, fh, 0, b"hello")
     meta.holding = True
-    cut = asyncio.ensure_future(fs.attributes.setattr(ino, Changes(1 << 3, 0, 0, 0, 0, 0, 0, 0), fh, USER))
+    cut = asyncio.ensure_future(fs.attributes.setattr(ino, AttrChanges(1 << 3, 0, 0, 0, 0, 0, 0, 0), fh, USER))
     await asyncio.sleep(0)
     late = asyncio.ensure_future(write(fs, ino, fh, 0, b"late"))
     for _ in range(5):

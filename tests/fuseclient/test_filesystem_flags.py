@@ -13,7 +13,7 @@ from test_filesystem_names import answer, at_once, refusal
 from keelfs.client.attr import Attr
 from keelfs.client.files.permission import flags_allow
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Caller, Changes
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR_BYTES
 
@@ -71,7 +71,7 @@ async def test_a_truncation_that_is_refused_forgets_nothing(fs: FileSystem, meta
     ino, fh = await opened(fs, os.O_WRONLY | os.O_APPEND)
     await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
     assert await answer(fs.io.write(ino, fh, 0, memoryview(b"a line"), False)) == 6
-    cut = Changes(8, 0, 0, 0, 1, 0, 0, 0)
+    cut = AttrChanges(8, 0, 0, 0, 1, 0, 0, 0)
     assert await refusal(fs.attributes.setattr(ino, cut, fh, USER)) == errno.EPERM
     await answer(fs.locks.flush(ino, fh, 0))
     assert meta.content(ino) == b"a line"

@@ -18,14 +18,14 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
 from keelfs.client.files.idle_changes import UNANSWERED_MAX
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import IMMUTABLE_FL, Caller, Changes, member
+from keelfs.client.operations import IMMUTABLE_FL, AttrChanges, Caller, member
 from keelfs.protos import meta_pb2 as pb
 
 pytestmark = pytest.mark.usefixtures("privileges")
 
 MODE, UID, GID, MTIME, KILL_SUIDGID = 1, 2, 4, 32, 1 << 11
 BY_ROOT, BY_OWNER, BY_OTHER = SUPERUSER, Caller(1000, 1000, 1), Caller(7, 7, 1)
-TO_OWNER = Changes(UID | GID | KILL_SUIDGID, 0, 1000, 1000, 0, 0, 0, 0)
+TO_OWNER = AttrChanges(UID | GID | KILL_SUIDGID, 0, 1000, 1000, 0, 0, 0, 0)
 
 
 @pytest.fixture
@@ -41,8 +41,8 @@ async def fs(fs: FileSystem) -> FileSystem:
     return fs
 
 
-def chmod(mode: int) -> Changes:
-    return Changes(MODE, mode, 0, 0, 0, 0, 0, 0)
+def chmod(mode: int) -> AttrChanges:
+    return AttrChanges(MODE, mode, 0, 0, 0, 0, 0, 0)
 
 
 async def test_a_chown_to_the_owner_shows_at_once_and_goes_with_the_chmod_behind_it(fs: FileSystem, meta: LocalMeta) -> None:
@@ -91,9 +91,9 @@ async def test_whoever_asks_the_service_waits_until_it_has_heard(fs: FileSystem,
 @pytest.mark.parametrize(
     ("changes", "caller", "before"),
     [
-        (Changes(UID, 0, 0, 0, 0, 0, 0, 0), BY_ROOT, {}),
-        (Changes(GID, 0, 0, 0, 0, 0, 0, 0), BY_ROOT, {}),
-        (Changes(UID | MTIME, 0, 1000, 0, 0, 0, 5, 0), BY_ROOT, {}),
+        (AttrChanges(UID, 0, 0, 0, 0, 0, 0, 0), BY_ROOT, {}),
+        (AttrChanges(GID, 0, 0, 0, 0, 0, 0, 0), BY_ROOT, {}),
+        (AttrChanges(UID | MTIME, 0, 1000, 0, 0, 0, 5, 0), BY_ROOT, {}),
         (chmod(0o600), BY_OWNER, {}),
         (TO_OWNER, BY_OTHER, {}),
         (TO_OWNER, Caller(1000, 1000, 1, enforce=True), {}),
@@ -104,7 +104,7 @@ async def test_whoever_asks_the_service_waits_until_it_has_heard(fs: FileSystem,
     ids=["uid", "gid", "time", "mode", "no-right", "enforced", "set-id", "capability", "immutable"],
 )
 async def test_what_is_more_than_that_waits_for_the_service(
-    fs: FileSystem, meta: LocalMeta, changes: Changes, caller: Caller, before: dict[str, Any]
+    fs: FileSystem, meta: LocalMeta, changes: AttrChanges, caller: Caller, before: dict[str, Any]
 ) -> None:
     ino = meta.path(b"f").ino
     for op, made in before.items():
@@ -144,7 +144,7 @@ async def test_beyond_a_number_of_them_they_wait_for_their_turn(fs: FileSystem, 
     names = [b"n%d" % number for number in range(UNANSWERED_MAX + 1)]
     meta.populate(ROOT, names)
     inodes = [(await answer(fs.names.lookup(ROOT, name, BY_ROOT))).ino for name in names]
-    to_root = Changes(UID, 0, 0, 0, 0, 0, 0, 0)
+    to_root = AttrChanges(UID, 0, 0, 0, 0, 0, 0, 0)
     meta.holding = True
     for ino in inodes[:-1]:
         await fs.attributes.setattr(ino, to_root, None, BY_ROOT)
@@ -177,12 +177,12 @@ async def written(fs: FileSystem, size: int) -> tuple[int, int]:
 async def test_the_commit_of_a_small_file_is_its_utimens(fs: FileSystem, meta: LocalMeta, size: int, setattrs: int) -> None:
     """tar's whole file: create, write, utimens, chown, chmod, close."""
     ino, fh = await written(fs, size)
-    timed = await fs.attributes.setattr(ino, Changes(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
+    timed = await fs.attributes.setattr(ino, AttrChanges(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
     assert timed.fields.mtime_s == 5
     await fs.cache.settled()
     assert (meta.inode(ino).mtime_ns, meta.inode(ino).size) == (5 * NS, size)
     assert (meta.counts["commit_slices"], meta.counts["setattr"]) == (1, setattrs)
-    await fs.attributes.setattr(ino, Changes(UID | GID, 0, 0, 0, 0, 0, 0, 0), fh, BY_ROOT)
+    await fs.attributes.setattr(ino, AttrChanges(UID | GID, 0, 0, 0, 0, 0, 0, 0), fh, BY_ROOT)
     await fs.attributes.setattr(ino, chmod(0o644), fh, BY_ROOT)
     assert fs.locks.flush(ino, fh, 0) is None
     fs.locks.release(ino, fh)
@@ -201,14 +201,14 @@ async def test_a_commit_that_was_sent_before_has_not_set_the_time(fs: FileSystem
         return await real()
 
     file.flush = flush
-    await fs.attributes.setattr(ino, Changes(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
+    await fs.attributes.setattr(ino, AttrChanges(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
     assert meta.inode(ino).mtime_ns == 5 * NS
 
 
 async def test_what_could_not_be_stored_with_its_time_is_left_for_the_close(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await written(fs, 10)
     meta.failures["commit_slices"] = errno.ENOSPC
-    await fs.attributes.setattr(ino, Changes(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
+    await fs.attributes.setattr(ino, AttrChanges(MTIME, 0, 0, 0, 0, 0, 5 * NS, 0), fh, BY_ROOT)
     assert (meta.inode(ino).mtime_ns, meta.inode(ino).size) == (5 * NS, 0)
     meta.failures.clear()
     await answer(fs.locks.flush(ino, fh, 0))

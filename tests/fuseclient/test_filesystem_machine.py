@@ -16,7 +16,7 @@ from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.access_times import NOATIME
-from keelfs.client.operations import Changes
+from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
@@ -104,7 +104,7 @@ class Run:
         elif action == "chmod":
             self.start(
                 lambda: fs.attributes.setattr(
-                    ino, Changes(1, self.meta.store.index_applied & 0o777, 0, 0, 0, 0, 0, 0), None, USER
+                    ino, AttrChanges(1, self.meta.store.index_applied & 0o777, 0, 0, 0, 0, 0, 0), None, USER
                 )
             )
         elif action == "create":

@@ -19,7 +19,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import Changes
+from keelfs.client.operations import AttrChanges
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
@@ -76,11 +76,11 @@ async def test_times_size_and_mode_survive(pair: tuple[FileSystem, FileSystem]) 
     one, other = pair
     attr, opened = await one.io.create(one.root, b"f", 0o644, 0, os.O_RDWR, USER)
     await write(one, attr.ino, opened.fh, 0, b"hello")
-    await one.attributes.setattr(attr.ino, Changes(1 << 4 | 1 << 5, 0, 0, 0, 0, 7, 1234567890123456789, 0), opened.fh, USER)
+    await one.attributes.setattr(attr.ino, AttrChanges(1 << 4 | 1 << 5, 0, 0, 0, 0, 7, 1234567890123456789, 0), opened.fh, USER)
     await close(one, attr.ino, opened.fh)
     found = (await lookup(other, one.root, b"f")).fields
     assert (found.size, found.mtime_s, found.mtime_nsec) == (5, 1234567890, 123456789)
-    await other.attributes.setattr(attr.ino, Changes(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
+    await other.attributes.setattr(attr.ino, AttrChanges(1 << 3, 0, 0, 0, 3, 0, 0, 0), None, USER)
 
     async def shrunk() -> bool:
         return (await answer(one.attributes.getattr(attr.ino, None))).fields.size == 3

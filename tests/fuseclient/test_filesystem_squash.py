@@ -11,7 +11,7 @@ from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import Caller, Changes
+from keelfs.client.operations import AttrChanges, Caller
 from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.protos import meta_pb2 as pb
 
@@ -82,7 +82,7 @@ async def test_a_truncation_that_is_refused_forgets_nothing(meta: LocalMeta) -> 
     opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
     fs.io.write(ino, opened.fh, 0, memoryview(b"kept"), False)
     with pytest.raises(FsError):
-        await fs.attributes.setattr(ino, Changes(FATTR_SIZE, 0, 0, 0, 0, 0, 0, 0), None, SUPERUSER)
+        await fs.attributes.setattr(ino, AttrChanges(FATTR_SIZE, 0, 0, 0, 0, 0, 0, 0), None, SUPERUSER)
     await answer(fs.locks.flush(ino, opened.fh, 0))
     assert meta.content(ino) == b"kept"
 
@@ -94,7 +94,7 @@ async def test_through_a_descriptor_nothing_is_checked_but_set_id_falls(meta: Lo
     opened = await answer(fs.io.open(ino, os.O_WRONLY, SUPERUSER))
     assert last(meta, "open")[2]
     chmod(meta, ino, 0o644)
-    await fs.attributes.setattr(ino, Changes(FATTR_SIZE, 0, 0, 0, 5, 0, 0, 0), opened.fh, SUPERUSER)
+    await fs.attributes.setattr(ino, AttrChanges(FATTR_SIZE, 0, 0, 0, 5, 0, 0, 0), opened.fh, SUPERUSER)
     assert meta.asked("setattr")[-1].valid == FATTR_SIZE | FATTR_KILL
     chmod(meta, ino, 0o4644)
     await answer(fs.io.write(ino, opened.fh, 0, memoryview(b"x"), False))

@@ -19,7 +19,7 @@ from keelfs.client.assembly import enable_set_aside
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease import journal
-from keelfs.client.operations import Changes
+from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
 
@@ -229,7 +229,7 @@ async def test_a_change_of_contents_is_read_at_once_through_an_open_file(held: H
         assert await read(fs, ino, fh) == text
     if what == "truncate":
         for size in (0, 9):
-            await answer(fs.attributes.setattr(attr.ino, Changes(8, 0, 0, 0, size, 0, 0, 0), opened.fh, caller))
+            await answer(fs.attributes.setattr(attr.ino, AttrChanges(8, 0, 0, 0, size, 0, 0, 0), opened.fh, caller))
     elif what == "copy":
         assert await fs.io.copy_range(fs_source, source.fh, 0, attr.ino, opened.fh, 0, 9, caller) == 9
     else:

@@ -17,7 +17,7 @@ from test_filesystem_files import close, write
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
 from keelfs.client.lease import local_state, packer
-from keelfs.client.operations import FATTR_MTIME, Changes
+from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import reads
 from keelfs.objects.object_store import ObjectStoreFull
@@ -71,7 +71,7 @@ async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: 
     attr, opened = await fs.io.create(*await both.one.place("d/f"), 0o644, 0, os.O_WRONLY, USER)
     await write(fs, attr.ino, opened.fh, 0, DATA)
     with mock.patch.object(both.one.meta, "change", wraps=both.one.meta.change) as changed:
-        await fs.attributes.setattr(attr.ino, Changes(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), opened.fh, USER)
+        await fs.attributes.setattr(attr.ino, AttrChanges(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), opened.fh, USER)
         await close(fs, attr.ino, opened.fh)
     assert not any(call.args[0].HasField("setattr") for call in changed.call_args_list)
     assert times_of(await both.two.find("d/f"))[1] == mtime_ns

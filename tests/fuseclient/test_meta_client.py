@@ -18,7 +18,7 @@ from keelfs.client.session.id_ranges import IdRanges
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.redial import AFTER_LOSS
 from keelfs.client.session.sender import HOLD_BACK_S
-from keelfs.client.session.session import Limits
+from keelfs.client.session.session import FrameLimits
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl
@@ -52,7 +52,7 @@ async def client(service: FakeMeta, clock: ManualClock) -> AsyncIterator[MetaCli
 
 
 async def connected(
-    service: FakeMeta, clock: ManualClock | None = None, *, timeouts: Timeouts = QUICK, limits: Limits | None = None
+    service: FakeMeta, clock: ManualClock | None = None, *, timeouts: Timeouts = QUICK, limits: FrameLimits | None = None
 ) -> MetaClient:
     return await MetaClient.connect(
         url_of(service), "test", clock=clock, rng=random.Random(1), timeouts=timeouts, limits=limits
@@ -145,7 +145,7 @@ async def test_answers_out_of_order_find_their_callers(service: FakeMeta, client
 
 
 async def test_the_limit_of_requests_in_flight_lets_later_ones_wait(service: FakeMeta) -> None:
-    client = await connected(service, limits=Limits(in_flight_requests=4))
+    client = await connected(service, limits=FrameLimits(in_flight_requests=4))
     service.answer = silent
     futures = [client.read(getattr_of(n)) for n in range(9)]
     await until(lambda: len(service.live.requests) == 4)
@@ -157,7 +157,7 @@ async def test_the_limit_of_requests_in_flight_lets_later_ones_wait(service: Fak
 
 async def test_requests_beyond_the_limit_are_sent_even_if_the_answers_take_long(service: FakeMeta) -> None:
     """After HOLD_BACK_S the client tries to send them, which the limit forbids. The next answer must make it try again."""
-    client = await connected(service, limits=Limits(in_flight_requests=4))
+    client = await connected(service, limits=FrameLimits(in_flight_requests=4))
     service.answer = silent
     futures = [client.read(getattr_of(n)) for n in range(9)]
     await until(lambda: len(service.live.requests) == 4)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from keelfs.base.errors import FsError
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.events import SessionEvents
-from keelfs.client.session.session import Limits, Session
+from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.slice_service import COMMIT_BYTES_MAX, COMMIT_SLICES_MAX, _parts
 from keelfs.objects.slices import NewSlice
 from keelfs.protos import meta_pb2 as pb
@@ -35,7 +35,7 @@ def ids_sent(session: Session) -> list[int]:
 
 
 async def test_a_frame_holds_everything_in_line_as_it_was_asked() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     big = bytes(range(256)) * 300
     asked = [mkdir(), getattr_of(), pb.Request(setxattr=pb.SetXattr(ino=3, name=b"n", value=big))]
     for request, change in zip(asked, (True, False, True), strict=True):
@@ -49,7 +49,7 @@ async def test_a_frame_holds_everything_in_line_as_it_was_asked() -> None:
 
 @pytest.mark.parametrize("body", [1, 100, 118, 119, 127, 128, 16383, 16384, 70000])
 async def test_every_length_of_request_is_framed(body: int) -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.submit(pb.Request(mkdir=pb.MkDir(name=b"x" * body)), change=True)
     session.submit(mkdir(b"after"), change=True)
     frame = frame_of(session)
@@ -58,7 +58,7 @@ async def test_every_length_of_request_is_framed(body: int) -> None:
 
 
 async def test_the_watermark_passes_only_what_is_answered_without_gaps() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     for _ in range(4):
         session.submit(mkdir(), change=True)
     session.next_frame()
@@ -75,7 +75,7 @@ async def test_the_watermark_passes_only_what_is_answered_without_gaps() -> None
 @settings(max_examples=50)
 def test_the_watermark_in_any_order_of_answers(order: list[int]) -> None:
     async def run() -> None:
-        session = Session(Limits())
+        session = Session(FrameLimits())
         for _ in order:
             session.submit(mkdir(), change=True)
         session.next_frame()
@@ -88,7 +88,7 @@ def test_the_watermark_in_any_order_of_answers(order: list[int]) -> None:
 
 
 async def test_an_error_becomes_fs_error_and_an_unknown_answer_nothing() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     future = session.submit(mkdir(), change=True)
     session.next_frame()
     session.take([pb.Response(id=77), pb.Response(id=1, errno=errno.EEXIST, detail="there")])
@@ -98,7 +98,7 @@ async def test_an_error_becomes_fs_error_and_an_unknown_answer_nothing() -> None
 
 
 async def test_what_is_unanswered_goes_out_again_in_order_with_its_seq() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     for n in range(5):
         session.submit(mkdir(b"%d" % n), change=True)
     session.submit(getattr_of(), change=False)
@@ -118,7 +118,7 @@ async def test_what_is_unanswered_goes_out_again_in_order_with_its_seq() -> None
 
 
 async def test_a_cancelled_read_is_dropped_and_a_cancelled_change_is_not() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     read = session.submit(getattr_of(), change=False)
     change = session.submit(mkdir(), change=True)
     read.cancel()
@@ -131,7 +131,7 @@ async def test_a_cancelled_read_is_dropped_and_a_cancelled_change_is_not() -> No
 
 
 async def test_requests_and_bytes_in_flight_are_bounded_first_in_first_out() -> None:
-    session = Session(Limits(in_flight_requests=3, frame_requests=2))
+    session = Session(FrameLimits(in_flight_requests=3, frame_requests=2))
     for _ in range(5):
         session.submit(mkdir(), change=True)
     assert [ids_sent(session), ids_sent(session), ids_sent(session)] == [[1, 2], [3], []]
@@ -140,7 +140,7 @@ async def test_requests_and_bytes_in_flight_are_bounded_first_in_first_out() -> 
     assert session.wants_frame
     assert ids_sent(session) == [4]
 
-    session = Session(Limits(in_flight_bytes=250, frame_bytes=150))
+    session = Session(FrameLimits(in_flight_bytes=250, frame_bytes=150))
     for _ in range(4):
         session.submit(mkdir(b"x" * 80), change=True)
     assert [ids_sent(session), ids_sent(session), ids_sent(session)] == [[1], [2], []]
@@ -149,7 +149,7 @@ async def test_requests_and_bytes_in_flight_are_bounded_first_in_first_out() -> 
 
 
 async def test_a_request_larger_than_a_frame_is_refused_without_a_seq() -> None:
-    session = Session(Limits(request_bytes=100))
+    session = Session(FrameLimits(request_bytes=100))
     with pytest.raises(FsError, match="E2BIG"):
         await session.submit(mkdir(b"x" * 200), change=True)
     session.submit(mkdir(), change=True)
@@ -159,7 +159,7 @@ async def test_a_request_larger_than_a_frame_is_refused_without_a_seq() -> None:
 
 
 async def test_answers_to_opens_are_held_and_releases_travel_with_the_next_frame() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.submit(create(), change=True)
     session.submit(pb.Request(open=pb.Open(ino=8)), change=False)
     session.submit(create(), change=True)
@@ -182,7 +182,7 @@ async def test_answers_to_opens_are_held_and_releases_travel_with_the_next_frame
 
 
 async def test_a_release_is_taken_back_when_the_inode_is_opened_again() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.hold(7)
     session.release(7)
     session.hold(7)
@@ -193,7 +193,7 @@ async def test_a_release_is_taken_back_when_the_inode_is_opened_again() -> None:
 
 async def test_no_release_overtakes_an_open_that_is_on_its_way() -> None:
     """Found in design: Open(7) sent, release(7) of an older handle sent, and the server lets go of what was just opened."""
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.hold(7)
     session.submit(pb.Request(open=pb.Open(ino=7)), change=False)
     session.next_frame()
@@ -211,7 +211,7 @@ async def test_no_release_overtakes_an_open_that_is_on_its_way() -> None:
 
 
 async def test_insisting_on_releases_holds_openings_back_until_none_is_on_its_way() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.hold(9)
     session.submit(create(), change=True)
     session.next_frame()
@@ -229,7 +229,7 @@ async def test_insisting_on_releases_holds_openings_back_until_none_is_on_its_wa
 
 
 async def test_an_open_whose_caller_is_gone_is_released() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.submit(create(), change=True).cancel()
     session.next_frame()
     session.take([pb.Response(id=1, attr=attr(7))])
@@ -240,7 +240,7 @@ async def test_an_open_whose_caller_is_gone_is_released() -> None:
 
 
 async def test_attach_again_asserts_what_is_held_and_forgets_older_releases() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.id, session.secret = 4, b"s"
     session.hold(7)
     session.hold(8)
@@ -255,7 +255,7 @@ async def test_attach_again_asserts_what_is_held_and_forgets_older_releases() ->
 
 async def test_what_is_released_while_attaching_is_said_again() -> None:
     """The attach is under way with inode 7 in it; the service would hold it for ever."""
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.id = 4
     session.hold(7)
     attach = session.attach("v", b"", "me")
@@ -270,7 +270,7 @@ async def test_what_is_released_while_attaching_is_said_again() -> None:
 
 
 async def test_the_end_of_a_session_fails_what_waits_and_begins_anew() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.id = 4
     sent = session.submit(mkdir(), change=True)
     session.next_frame()
@@ -291,7 +291,7 @@ async def test_the_end_of_a_session_fails_what_waits_and_begins_anew() -> None:
 
 
 async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_one() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     maybe_done = session.submit(mkdir(), change=True)
     leased = session.submit(pb.Request(lease_ids=pb.LeaseIds(kind=2, count=10)), change=True)
     read = session.submit(getattr_of(), change=False)
@@ -319,7 +319,7 @@ async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_
 
 async def test_changes_under_a_lease_do_not_outlive_their_session() -> None:
     """`new` replaces `old` after a copy was kept. The first rename is lost, so the second one must not happen."""
-    session = Session(Limits())
+    session = Session(FrameLimits())
     renames = []
     for name, name2 in ((b"old", b"copy"), (b"new", b"old")):
         request = pb.Request(rename=pb.Rename(parent=1, name=name, parent2=1, name2=name2), at_ns=1)
@@ -334,7 +334,7 @@ async def test_changes_under_a_lease_do_not_outlive_their_session() -> None:
 
 
 async def test_deadlines_fail_the_caller_and_keep_the_change() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     late = session.submit(mkdir(), change=True, deadline_s=10.0)
     patient = session.submit(mkdir(), change=True)
     session.pass_deadlines(9.9)

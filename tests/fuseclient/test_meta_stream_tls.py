@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import TLS_ADVICE, Access, TlsFiles
+from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protocol.client_stream import names_a_node
 from keelfs.protos import meta_pb2 as pb
@@ -52,7 +52,7 @@ def server_context(directory: Path, who: str = "n1", trust: Path | None = None) 
 
 
 def access(directory: Path, who: str = "c1") -> Access:
-    return Access(TlsFiles(directory / "ca.crt", directory / f"{who}.crt", directory / f"{who}.key").context())
+    return Access(ClientTlsFiles(directory / "ca.crt", directory / f"{who}.crt", directory / f"{who}.key").context())
 
 
 @asynccontextmanager
@@ -90,7 +90,7 @@ async def test_a_node_of_another_cluster(certificates: Path) -> None:
 
 async def test_a_client_of_another_cluster(certificates: Path) -> None:
     ours, theirs = certificates / "ours", certificates / "theirs"
-    files = TlsFiles(ours / "ca.crt", theirs / "c1.crt", theirs / "c1.key")
+    files = ClientTlsFiles(ours / "ca.crt", theirs / "c1.crt", theirs / "c1.key")
     async with node(server_context(ours)) as url:
         error = await refusal(url, Access(files.context()))
     assert error.exit_code == 12
@@ -100,7 +100,7 @@ async def test_a_client_of_another_cluster(certificates: Path) -> None:
 async def test_a_client_without_a_certificate(certificates: Path) -> None:
     ours = certificates / "ours"
     async with node(server_context(ours)) as url:
-        error = await refusal(url, Access(TlsFiles(ours / "ca.crt").context()))
+        error = await refusal(url, Access(ClientTlsFiles(ours / "ca.crt").context()))
     assert error.exit_code == 12
     assert "--tls-cert" in str(error)
 
@@ -173,12 +173,12 @@ def test_files_that_do_not_fit(certificates: Path, tmp_path: Path) -> None:
     junk = tmp_path / "junk.pem"
     junk.write_text("hello")
     cases = [
-        (TlsFiles(tmp_path / "absent"), "cannot be read"),
-        (TlsFiles(tmp_path), "cannot be read"),
-        (TlsFiles(junk), "holds no certificate"),
-        (TlsFiles(ours / "ca.crt", ours / "c1.crt", theirs / "c1.key"), "cannot be used together"),
-        (TlsFiles(ours / "ca.crt", junk, ours / "c1.key"), "cannot be used together"),
-        (TlsFiles(ours / "ca.crt", ours / "c1.crt", junk), "cannot be used together"),
+        (ClientTlsFiles(tmp_path / "absent"), "cannot be read"),
+        (ClientTlsFiles(tmp_path), "cannot be read"),
+        (ClientTlsFiles(junk), "holds no certificate"),
+        (ClientTlsFiles(ours / "ca.crt", ours / "c1.crt", theirs / "c1.key"), "cannot be used together"),
+        (ClientTlsFiles(ours / "ca.crt", junk, ours / "c1.key"), "cannot be used together"),
+        (ClientTlsFiles(ours / "ca.crt", ours / "c1.crt", junk), "cannot be used together"),
     ]
     for files, why in cases:
         with pytest.raises(ClientError, match=why) as refused:
@@ -187,10 +187,10 @@ def test_files_that_do_not_fit(certificates: Path, tmp_path: Path) -> None:
 
 
 def test_options_that_belong_together() -> None:
-    assert TlsFiles.given("", "", "") is None
+    assert ClientTlsFiles.given("", "", "") is None
     for ca, cert, key in (("", "c", "k"), ("a", "c", ""), ("a", "", "k")):
         with pytest.raises(ClientError, match="--tls"):
-            TlsFiles.given(ca, cert, key)
+            ClientTlsFiles.given(ca, cert, key)
 
 
 async def test_a_mount_says_which_certificate_ran_out_and_goes_on_with_a_new_one(certificates: Path, tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
     long_ago = time.time() - 50 * 86400
     make_ca(tmp_path, clock=lambda: long_ago)
     make_client(tmp_path, "c1", days=10, clock=lambda: long_ago)
-    files = TlsFiles(tmp_path / "ca.crt", tmp_path / "c1.crt", tmp_path / "c1.key")
+    files = ClientTlsFiles(tmp_path / "ca.crt", tmp_path / "c1.crt", tmp_path / "c1.key")
     assert files.expired().startswith(f"{files.cert} (this client's certificate) expired on ")
     assert files.expired().endswith("keelfs cluster certs renew")
     renew(tmp_path / "c1.crt")

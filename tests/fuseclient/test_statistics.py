@@ -23,7 +23,7 @@ from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import DirItem
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.session import Limits, Session
+from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.statistics import endpoint, operation_log
 from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
@@ -160,7 +160,7 @@ def test_what_counts_as_an_error_of_the_store(error: Exception, attempts: int, e
 
 
 async def test_round_trips_leave_out_locks_and_count_a_batch_once() -> None:
-    session = Session(Limits())
+    session = Session(FrameLimits())
     session.round_trips = Durations()
     session.submit(pb.Request(getattr=pb.GetAttr(ino=1)), change=False, asked_s=9.0)
     session.submit(pb.Request(lock_wait={}), change=False, asked_s=1.0)

@@ -20,7 +20,7 @@ from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.channel import Channel
 from keelfs.client.group.protocol import Request
 from keelfs.client.group.settings import GroupSettings
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames
@@ -54,7 +54,7 @@ class Scene:
     async def join(self, name: str, weight: int = 1, *, identity: str = "", path: str = "", at: str = "") -> CacheGroup:
         """`at`: the address of another server."""
         certs, stack = self.home / "certs", self._stacks.setdefault(name, AsyncExitStack())
-        files = TlsFiles(certs / "ca.crt", certs / f"{identity}.crt", certs / f"{identity}.key")
+        files = ClientTlsFiles(certs / "ca.crt", certs / f"{identity}.crt", certs / f"{identity}.key")
         if identity:
             self.site.client(identity)
         url = VolumeUrl.parse(f"keel://{at or self.served.listen}/vol/{path}")

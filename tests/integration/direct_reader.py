@@ -12,7 +12,7 @@ import time
 from types import TracebackType
 from typing import Self
 
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protocol.client_stream import Disconnected
 from tests.integration.steady_writer import SteadyWriter
 from tests.metaserver.stream_peer import Peer, ino_of
@@ -23,7 +23,7 @@ class DirectReader:
     """`answers`: how many there were; `stale`: files that were acknowledged and not shown; `refusals`: the reasons of the node,
     with the time."""
 
-    def __init__(self, address: str, tls: TlsFiles, volume: str, writer: SteadyWriter) -> None:
+    def __init__(self, address: str, tls: ClientTlsFiles, volume: str, writer: SteadyWriter) -> None:
         self.answers = 0
         self.stale: list[int] = []
         self.refusals: list[tuple[float, str]] = []

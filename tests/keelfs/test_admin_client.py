@@ -18,7 +18,7 @@ from keelfs import admin_client
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 from keelfs.tls.certificates import make_ca, make_client, make_node
 
@@ -288,9 +288,9 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return base
 
 
-def files(directory: Path, who: Path | None = None) -> TlsFiles:
+def files(directory: Path, who: Path | None = None) -> ClientTlsFiles:
     who = who or directory
-    return TlsFiles(directory / "ca.crt", who / "c1.crt", who / "c1.key")
+    return ClientTlsFiles(directory / "ca.crt", who / "c1.crt", who / "c1.key")
 
 
 def server_credentials(directory: Path) -> grpc.ServerCredentials:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.config import own_certificates
 from tests.cluster import Cluster, keelfs
 
@@ -34,7 +34,7 @@ def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster,
     (home / "env").write_text("KEELFS_LOG_FORMAT=json\n")
     (home / "env").chmod(0o600)
     files = own_certificates.remembered([cluster.address])
-    assert isinstance(files, TlsFiles)
+    assert isinstance(files, ClientTlsFiles)
     tls = f"tls_ca={files.ca},tls_cert={files.cert},tls_key={files.key}"
     options = f"_netdev,nofail,x-systemd.automount,cache_size=0,{tls},credentials={home}/env"
     (home / "fstab").write_text(f"{cluster.url}/ {home}/boot keelfs {options} 0 0\n")

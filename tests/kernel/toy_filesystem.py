@@ -18,7 +18,17 @@ from typing import Any
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.operations import OPEN_KILL_PRIV, Buffer, Caller, Changes, DirItem, KernelCache, LockRange, Opened, StatFs
+from keelfs.client.operations import (
+    OPEN_KILL_PRIV,
+    AttrChanges,
+    Buffer,
+    Caller,
+    DirItem,
+    KernelCache,
+    LockRange,
+    Opened,
+    StatFs,
+)
 from keelfs.protos.attr_layout import ATTR
 
 ROOT = 77  # not the kernel's 1, so that forgotten translations show
@@ -215,7 +225,7 @@ class ToyFilesystem:
     def getattr(self, ino: int, fh: int | None) -> Attr:
         return self.attr(self.node(ino))
 
-    async def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Attr:
+    async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
         self.calls.append(("setattr", changes.valid))
         node = self.node(ino)
         valid = changes.valid

@@ -13,7 +13,7 @@ import pytest
 
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.takeover import descriptors, kinds, slots
-from keelfs.fuseclient.takeover.holder import Holder, Plan
+from keelfs.fuseclient.takeover.holder import Holder, HolderPlan
 from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
 from keelfs.fuseclient.takeover.slots import Damaged, Slots
 from keelfs.fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
@@ -127,5 +127,5 @@ def test_a_state_directory_that_another_user_can_write_is_refused(
     monkeypatch.setattr(Holder, "_acquire", lambda _: False)
     unused: Any = None
     with pytest.raises(ClientError, match="other users can write"):
-        Holder(Plan(tmp_path, unused, tmp_path / "mnt", "1"), unused).run()
+        Holder(HolderPlan(tmp_path, unused, tmp_path / "mnt", "1"), unused).run()
     assert not os.listdir(tmp_path)

@@ -16,7 +16,7 @@ from keelfs.admin.node.local_plan import META
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.settings import Settings, settings
@@ -42,7 +42,7 @@ class Remote:
 
     clients: tuple[Address, ...]
     admins: tuple[str, ...]
-    tls: TlsFiles | None
+    tls: ClientTlsFiles | None
     insecure: bool
     token: TokenSource | None = None
     url: VolumeUrl | None = None
@@ -95,7 +95,7 @@ def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
     parsed = VolumeUrl.parse(url if path else f"{SCHEME}{authority}/any")
     tls, token = site.tls_files(parsed.addresses), site.token()
     if tls is not None and token is not None:
-        tls = TlsFiles(tls.ca)
+        tls = ClientTlsFiles(tls.ca)
     return Remote(parsed.addresses, server_admin_addresses(url, admin_at), tls, site.insecure, token, parsed if path else None)
 
 
@@ -129,7 +129,7 @@ def _of_node(data: Path) -> Remote:
     client = parse_address(node.told_client if node is not None else _listen(data) or site.listen.split(",")[0])
     tls = site.tls_files([client])
     if node is not None and node.tls_ca and (tls is None or tls.cert is None):
-        tls = TlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
+        tls = ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
     admin = node.told_admin if node is not None else site.admin or admin_address(client)
     insecure = site.insecure or (node is not None and node.insecure)
     return Remote((client,), (admin,), tls, insecure, cluster_id=node_directory.cluster_id(data))

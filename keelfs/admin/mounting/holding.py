@@ -11,7 +11,7 @@ from keelfs.base.background import tell_systemd
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config.settings import token_environment
-from keelfs.fuseclient.takeover.holder import Holder, Plan
+from keelfs.fuseclient.takeover.holder import Holder, HolderPlan
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,7 +52,7 @@ class HeldMount:
         config.mount_options()  # a successor finds its mistakes before it interrupts the mount
         if fuse_fd >= 0:
             os.set_inheritable(fuse_fd, False)
-        plan = Plan(directory, config.url, config.mountpoint, config.version, attach, fuse_fd if fuse_fd >= 0 else None)
+        plan = HolderPlan(directory, config.url, config.mountpoint, config.version, attach, fuse_fd if fuse_fd >= 0 else None)
         return Holder(plan, self).run()
 
     def serve(self, worker: Worker) -> int:

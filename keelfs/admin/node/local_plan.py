@@ -34,13 +34,13 @@ from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk
 from keelfs.tls.certificates import CA_NAME, CertificateError, make_missing
-from keelfs.tls.contexts import TlsFiles as NodeTlsFiles
+from keelfs.tls.contexts import TlsFiles
 
 VOLUME: Final = "main"
 META: Final = "meta"
@@ -90,9 +90,9 @@ class LocalPlan:
         return self.directory / "keelfs.toml"
 
     @property
-    def client_tls(self) -> TlsFiles:
+    def client_tls(self) -> ClientTlsFiles:
         """The certificate files for clients."""
-        return TlsFiles(*(self.certs / name for name in (f"{CA_NAME}.crt", f"{CLIENT}.crt", f"{CLIENT}.key")))
+        return ClientTlsFiles(*(self.certs / name for name in (f"{CA_NAME}.crt", f"{CLIENT}.crt", f"{CLIENT}.key")))
 
     @property
     def client_env(self) -> dict[str, str]:
@@ -108,7 +108,7 @@ class LocalPlan:
 
     def settings(self, node: LocalNode) -> NodeSettings:
         """What the node is told at its start."""
-        tls = NodeTlsFiles.of(self.certs, node.name)
+        tls = TlsFiles.of(self.certs, node.name)
         return node_settings.complete(name=node.name, listen=node.listen, admin=node.admin, peer=node.peer, tls=tls)
 
 

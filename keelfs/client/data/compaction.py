@@ -55,7 +55,7 @@ class Range(NamedTuple):
     length: int
 
 
-class Plan(NamedTuple):
+class CompactionPlan(NamedTuple):
     """Copy `ranges` into a new slice. `seen`: all extents from the first range to the end of the last. `ended_slices`: slices
     with objects that are no longer needed afterwards. `freed_bytes`: the bytes in them that were already unused."""
 
@@ -72,7 +72,7 @@ class Plan(NamedTuple):
 
 def plan(
     extents: Sequence[Extent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX, shared: Container[int] = ()
-) -> Plan | None:
+) -> CompactionPlan | None:
     """Plan the first part of a chunk, of at most `extents_max` extents, that is worth copying. None: there is none.
     `shared`: slices that other chunks hold too."""
     worth = worth._replace(fewer=min(worth.fewer, max(extents_max // 4, 1)))
@@ -88,7 +88,7 @@ def plan(
     return None
 
 
-def relief(extents: Sequence[Extent], extents_max: int) -> Plan | None:
+def relief(extents: Sequence[Extent], extents_max: int) -> CompactionPlan | None:
     """Plan room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves too many
     extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be done."""
     is_long = len(extents) > _CROWDED_EXTENTS
@@ -105,7 +105,7 @@ def relief(extents: Sequence[Extent], extents_max: int) -> Plan | None:
         ranges = [one for is_small, some in groupby(part, _is_small) if is_small for one in _ranges(some, longest)]
     if not ranges:
         return None
-    return Plan(ranges, [one for one in part if ranges[0].pos <= one.pos < sum(ranges[-1])], 0, 0, fills=True)
+    return CompactionPlan(ranges, [one for one in part if ranges[0].pos <= one.pos < sum(ranges[-1])], 0, 0, fills=True)
 
 
 def _is_small(one: Extent) -> bool:
@@ -134,7 +134,7 @@ def _stays(one: Extent, live: Counter[int], block_bytes: int) -> bool:
 
 def _part(
     part: Sequence[Extent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
-) -> Plan | None:
+) -> CompactionPlan | None:
     """`stay`: slices of which an extent stays, so that copying the rest frees nothing. All extents in one of the shared
     `packs` count as one."""
     moved = [one for one in part if not _stays(one, live, block_bytes)]
@@ -155,7 +155,7 @@ def _part(
     if not is_simpler and (freed < worth.freed_bytes or freed < worth.freed_part * copied):
         return None
     first, end = ranges[0].pos, sum(ranges[-1])
-    return Plan(ranges, [one for one in part if first <= one.pos < end], len(ended), freed)
+    return CompactionPlan(ranges, [one for one in part if first <= one.pos < end], len(ended), freed)
 
 
 def digest(seen: Sequence[Extent]) -> bytes:

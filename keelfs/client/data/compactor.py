@@ -20,7 +20,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place
 from keelfs.client.data import compaction
 from keelfs.client.data.block_source import BlockSource
-from keelfs.client.data.compaction import Plan, Worth
+from keelfs.client.data.compaction import CompactionPlan, Worth
 from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import block_ranges
@@ -123,7 +123,7 @@ class Compactor:
             len(payload), upload, lambda number, digests: self._service.repack(number, digests, sources, chunks)
         )
 
-    async def _carry_out(self, ino: int, chunk: int, plan: Plan, known: ChunkMap) -> Gain:
+    async def _carry_out(self, ino: int, chunk: int, plan: CompactionPlan, known: ChunkMap) -> Gain:
         fewer = await self._new_slice(
             plan.size,
             lambda number: self._copy(ino, chunk, number, plan, known),
@@ -153,7 +153,7 @@ class Compactor:
         self._service.settled(number)
         return count
 
-    async def _copy(self, ino: int, chunk: int, number: int, plan: Plan, known: ChunkMap) -> bytes:
+    async def _copy(self, ino: int, chunk: int, number: int, plan: CompactionPlan, known: ChunkMap) -> bytes:
         """Upload the new slice, block by block. Returns its digests."""
         block = bytearray()
         digests: list[bytes] = []
@@ -198,12 +198,12 @@ class Compactor:
         await self._uploader.discard(number, size)
 
 
-def _gain(plan: Plan, fewer: int) -> Gain:
+def _gain(plan: CompactionPlan, fewer: int) -> Gain:
     inline_bytes = sum(one.length for one in _copied_extents(plan) if one.inline)
     return Gain(fewer, plan.ended_slices - 1, plan.size, plan.freed_bytes, inline_bytes)
 
 
-def _with_holes(plan: Plan) -> Iterator[Extent]:
+def _with_holes(plan: CompactionPlan) -> Iterator[Extent]:
     """The contents of the new slice: the extents to copy, and zeros for the holes within a range."""
     starts = {one.pos for one in plan.ranges}
     at = 0
@@ -214,7 +214,7 @@ def _with_holes(plan: Plan) -> Iterator[Extent]:
         at = one.pos + one.length
 
 
-def _copied_extents(plan: Plan) -> Iterator[Extent]:
+def _copied_extents(plan: CompactionPlan) -> Iterator[Extent]:
     """The extents to copy, in order."""
     ranges = iter(plan.ranges)
     wanted = next(ranges)

@@ -12,7 +12,7 @@ _STREAMS_MAX: Final = 8
 _TOLERANCE_BYTES: Final = 2 << 20
 
 
-class Stream:
+class SequentialReader:
     """A sequential reader. `active`: its reads had to wait, so fetching ahead is worthwhile."""
 
     __slots__ = ("active", "fetched_to", "next", "read_bytes", "window")
@@ -29,9 +29,9 @@ class ReadAhead:
     def __init__(self, block_bytes: int, window_max: int) -> None:
         self._block_bytes = block_bytes
         self._window_max = max(window_max, 1)
-        self._streams: list[Stream] = []  # in the order of use
+        self._streams: list[SequentialReader] = []  # in the order of use
 
-    def note(self, offset: int, size: int) -> Stream | None:
+    def note(self, offset: int, size: int) -> SequentialReader | None:
         """Record a read. Returns the stream that it belongs to, or None if it looks random."""
         streams = self._streams
         for at in range(len(streams) - 1, -1, -1):
@@ -45,13 +45,13 @@ class ReadAhead:
                 if at != len(streams) - 1:
                     streams.append(streams.pop(at))
                 return stream if stream.read_bytes > size or offset == 0 else None
-        fresh = Stream(offset, size)
+        fresh = SequentialReader(offset, size)
         streams.append(fresh)
         if len(streams) > _STREAMS_MAX:
             del streams[0]
         return fresh if offset == 0 else None
 
-    def extend(self, stream: Stream, end: int) -> tuple[int, int] | None:
+    def extend(self, stream: SequentialReader, end: int) -> tuple[int, int] | None:
         """The next range (offset, length) to fetch for an active stream, or None if enough is under way."""
         start = max(stream.fetched_to, stream.next)
         target = min(stream.next + stream.window * self._block_bytes, end)

@@ -26,7 +26,7 @@ from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import DirtyExtent
-from keelfs.client.data.readahead import ReadAhead, Stream
+from keelfs.client.data.readahead import ReadAhead, SequentialReader
 from keelfs.objects.block import SEGMENT_BYTES, Buffer
 from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from keelfs.objects.object_store import ObjectMissing
@@ -111,7 +111,7 @@ class Reader:
         return parts  # type: ignore[return-value]  # no _Wanted is left
 
     async def _wait(
-        self, offset: int, size: int, stream: Stream | None, parts: list[Buffer | _Wanted] | None
+        self, offset: int, size: int, stream: SequentialReader | None, parts: list[Buffer | _Wanted] | None
     ) -> Sequence[Buffer]:
         missed = ""
         while True:
@@ -242,7 +242,7 @@ class Reader:
                 with memoryview(block) as view:
                     parts.append(bytes(view[start : start + amount]))
 
-    def _prefetch(self, stream: Stream) -> None:
+    def _prefetch(self, stream: SequentialReader) -> None:
         end = self._sizes()[1]
         ahead = self._ahead.extend(stream, end)
         if ahead is None:

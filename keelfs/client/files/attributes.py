@@ -32,8 +32,8 @@ from keelfs.client.operations import (
     FATTR_SIZE,
     FIXED_FL,
     KNOWN_FL,
+    AttrChanges,
     Caller,
-    Changes,
     StatFs,
 )
 from keelfs.protos import meta_pb2 as pb
@@ -139,7 +139,7 @@ class Attributes:
             raise error
         return self._attrs.put(ino, left, self._attrs.tick)
 
-    async def setattr(self, ino: int, changes: Changes, fh: int | None, caller: Caller) -> Attr:
+    async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
         """An empty change clears setuid and setgid. It comes from chown(path, -1, -1), or precedes a write that carries its own
         flag for that. Only the owner or root may do it, and the kernel leaves this check to us."""
         valid = changes.valid & _SENT

@@ -29,7 +29,7 @@ from keelfs.client.group.channel import MemberUnfit
 from keelfs.client.group.digests import NO_DIGEST, Digests
 from keelfs.client.group.holdings import Holdings
 from keelfs.client.group.listener import Listener, open_port
-from keelfs.client.group.membership import Membership
+from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.peers import Peers
 from keelfs.client.group.placement import RANKS, Member
 from keelfs.client.group.protocol import SMALL_BYTES, Op, Request
@@ -63,7 +63,7 @@ class CacheGroup:
         urls: UrlSource | None = None,
     ) -> None:
         self.settings = settings
-        self.membership = Membership(meta, settings, seed)
+        self.membership = GroupMembership(meta, settings, seed)
         self.hits = self.misses = 0
         self._servers = meta.url.addresses
         self._objects, self.codec = data.objects, data.codec

@@ -23,7 +23,7 @@ from keelfs.client.blocks.block_cache import UNVERIFIED, BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place, UrlSource
-from keelfs.client.group.membership import Membership
+from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.peers import Peers
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
@@ -60,7 +60,7 @@ class Holdings:
         settings: DataSettings,
         cache: BlockCache,
         urls: UrlSource | None,
-        membership: Membership,
+        membership: GroupMembership,
         peers: Peers,
     ) -> None:
         self._cache = cache

@@ -20,7 +20,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.group import protocol
 from keelfs.client.group.answers import Answers
 from keelfs.client.group.channel import Channel, MemberFailed
-from keelfs.client.group.membership import Membership
+from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.volume_url import Address
 
@@ -66,7 +66,7 @@ def raise_descriptor_limit() -> int:
 class Listener:
     """Serves `sock`, and closes it in the end."""
 
-    def __init__(self, sock: socket.socket, membership: Membership, settings: GroupSettings, answers: Answers) -> None:
+    def __init__(self, sock: socket.socket, membership: GroupMembership, settings: GroupSettings, answers: Answers) -> None:
         self._sock = sock
         self._membership = membership
         self._settings = settings

@@ -26,7 +26,7 @@ _RETRY_S: Final = 10.0
 _log = get_logger(__name__)
 
 
-class Membership:
+class GroupMembership:
     """`key` is this process's public key; the private one never leaves its memory. `members`: by key, this one included."""
 
     def __init__(self, meta: MetaClient, settings: GroupSettings, seed: int) -> None:

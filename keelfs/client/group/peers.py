@@ -17,7 +17,7 @@ from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
-from keelfs.client.group.membership import Membership
+from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.peer_timeout import PeerTimeout
 from keelfs.client.group.placement import Member
 from keelfs.client.group.protocol import Op, Request
@@ -43,7 +43,7 @@ class Peers:
     """`avoided`: the keys of members that are left alone. `shunned`: of those that are used as owners only, and not as relays
     or for copies. No method raises MemberFailed."""
 
-    def __init__(self, membership: Membership, settings: GroupSettings) -> None:
+    def __init__(self, membership: GroupMembership, settings: GroupSettings) -> None:
         self._membership = membership
         self._settings = settings
         self._loop = asyncio.get_running_loop()

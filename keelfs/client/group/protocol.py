@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.channel import Channel, MemberFailed, MemberUnfit
-from keelfs.client.group.membership import Membership
+from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.placement import Member
 from keelfs.client.group.relay import Transfer
 from keelfs.objects import block
@@ -105,7 +105,7 @@ async def read_answer(channel: Channel, into: Transfer | None) -> bool | bytes:
             raise MemberUnfit("it does not follow the protocol")
 
 
-async def greet(channel: Channel, membership: Membership, member: Member) -> None:
+async def greet(channel: Channel, membership: GroupMembership, member: Member) -> None:
     """The handshake of the side that connects."""
     hello = MAGIC + membership.key + secrets.token_bytes(_NONCE_BYTES)
     await channel.send(hello)
@@ -116,7 +116,7 @@ async def greet(channel: Channel, membership: Membership, member: Member) -> Non
     await channel.send(proof(secret, b"client", said))
 
 
-async def admit(channel: Channel, membership: Membership) -> Member:
+async def admit(channel: Channel, membership: GroupMembership) -> Member:
     """The handshake of the side that listens. Returns the member at the other end."""
     hello = bytes(await channel.receive(len(MAGIC) + KEY_BYTES + _NONCE_BYTES))
     key = hello[len(MAGIC) : -_NONCE_BYTES]

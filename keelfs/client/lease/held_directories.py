@@ -16,7 +16,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr, version_of
 from keelfs.client.lease.demand import Demand
 from keelfs.client.lease.journal import Journal
-from keelfs.client.lease.link import Link
+from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
 from keelfs.core.cluster import formats
 from keelfs.protocol.wire import RELEASED_MAX
@@ -31,7 +31,7 @@ _log = get_logger(__name__)
 class HeldDirectories:
     """The leases of one mount. `clock_ns` is monotonic."""
 
-    def __init__(self, link: Link, clock_ns: Callable[[], int]) -> None:
+    def __init__(self, link: SessionLink, clock_ns: Callable[[], int]) -> None:
         self.state = LocalState()
         self.journal = Journal(link, self._applied, self.return_all)
         self.demand = Demand(lambda: clock_ns() / 1e9)

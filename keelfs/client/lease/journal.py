@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.files.set_aside import SetAsideFiles
-from keelfs.client.lease.link import Link
+from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import FilePack, Packer
 from keelfs.client.lease.replay import Made, Replay
 from keelfs.client.session.session import OF_LOCKS
@@ -57,7 +57,9 @@ class Journal:
     """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: how many replays
     have set changes aside."""
 
-    def __init__(self, link: Link, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]) -> None:
+    def __init__(
+        self, link: SessionLink, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
+    ) -> None:
         """`applied` gets each answer of the service. `failed` must end all local changes."""
         self._link = link
         self._sender = link.sender

@@ -25,7 +25,7 @@ class Sending(Protocol):
     def send_frame(self, frame: pb.ClientFrame) -> None: ...
 
 
-class Link(Protocol):
+class SessionLink(Protocol):
     attachment: Attachment
     events: SessionEvents
     inode_ids: IdRanges

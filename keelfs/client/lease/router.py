@@ -21,7 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.lease import local_reads
 from keelfs.client.lease.held_directories import HeldDirectories
-from keelfs.client.lease.link import Link
+from keelfs.client.lease.link import SessionLink
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
@@ -44,7 +44,7 @@ _log = get_logger(__name__)
 class Router:
     """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
-    def __init__(self, link: Link, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
+    def __init__(self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self.held = HeldDirectories(link, clock_ns)
         self.state = self.held.state
         self.journal = self.held.journal

@@ -30,7 +30,7 @@ from keelfs.client.session.events import LOST, SessionEvents
 from keelfs.client.session.id_ranges import INODES, SLICES, IdRanges
 from keelfs.client.session.receiver import FrameReceiver
 from keelfs.client.session.sender import RequestSender
-from keelfs.client.session.session import Limits, Session
+from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
@@ -125,10 +125,10 @@ class MetaClient:
         timeouts: Timeouts | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
-        limits: Limits | None = None,
+        limits: FrameLimits | None = None,
     ) -> Self:
         """Attach to the volume at the leader, with a new session. Raises ClientError with a complete message for the user."""
-        session = Session(limits or Limits())
+        session = Session(limits or FrameLimits())
         client = cls(url, name, session, access=access, options=options, router=router, timeouts=timeouts, clock=clock, rng=rng)
         await client.connector.start()
         return client

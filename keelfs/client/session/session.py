@@ -49,7 +49,7 @@ NEVER: Final = float("inf")
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class FrameLimits:
     """Limits for requests and frames, lower than those of the service (docs/internals/client-protocol.md)."""
 
     in_flight_requests: int = 4096
@@ -73,7 +73,7 @@ class _Pending:
 
 
 class Session:
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: FrameLimits) -> None:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
         #: Called with inode and seq for an answer that says `unheard`, before its caller continues.

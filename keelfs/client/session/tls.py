@@ -31,7 +31,7 @@ TLS_ADVICE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class TlsFiles:
+class ClientTlsFiles:
     """PEM files: the cluster's authority, and this client's certificate and key if the cluster requires them."""
 
     ca: Path
@@ -39,7 +39,7 @@ class TlsFiles:
     key: Path | None = None
 
     @classmethod
-    def given(cls, ca: str, cert: str, key: str) -> TlsFiles | None:
+    def given(cls, ca: str, cert: str, key: str) -> ClientTlsFiles | None:
         """Create this from the user's options; empty = not set. Raises ClientError if they do not fit together."""
         if not ca and not cert and not key:
             return None
@@ -78,7 +78,7 @@ class TlsContext:
     """The TLS context for a set of files, rebuilt when they change. If the new files are invalid, this is logged once, and the
     context of the last valid ones stays in use."""
 
-    def __init__(self, files: TlsFiles) -> None:
+    def __init__(self, files: ClientTlsFiles) -> None:
         """Raises ClientError."""
         self.files = files
         self._seen = self._signature()
@@ -132,7 +132,7 @@ class Access:
         )
 
 
-def _context(files: TlsFiles) -> ssl.SSLContext:
+def _context(files: ClientTlsFiles) -> ssl.SSLContext:
     files.read()  # its errors name the file
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

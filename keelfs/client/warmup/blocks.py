@@ -15,7 +15,7 @@ from keelfs.objects.layout import block_ranges, extent_ranges
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap
 
 
-class Block(NamedTuple):
+class WarmupBlock(NamedTuple):
     """A block that holds `length` bytes of a range of a file, the first of them at `place`."""
 
     ref: BlockRef
@@ -37,17 +37,17 @@ class Blocks:
         self._block_bytes = settings.block_bytes
         self._codec = settings.codec
 
-    async def of(self, ino: int, offset: int, length: int = CHUNK_BYTES) -> list[Block]:
+    async def of(self, ino: int, offset: int, length: int = CHUNK_BYTES) -> list[WarmupBlock]:
         """The blocks of a range within one chunk, each once. Raises FsError."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
-        found: dict[BlockRef, Block] = {}
+        found: dict[BlockRef, WarmupBlock] = {}
         for at, amount, extent, off in extent_ranges((await self._map(ino, chunk)).extents, pos, length):
             if extent is None or extent.inline or extent.slice == ZEROS:
                 continue
             for number, start, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
                 ref = BlockRef(extent.slice, number, size)
                 place = Place(ino, chunk * CHUNK_BYTES + at + number * self._block_bytes + start - off)
-                known = found.get(ref) or Block(ref, self._objects.key(*ref), place, 0)
+                known = found.get(ref) or WarmupBlock(ref, self._objects.key(*ref), place, 0)
                 found[ref] = known._replace(length=known.length + count)
         return list(found.values())
 

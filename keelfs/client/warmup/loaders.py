@@ -14,7 +14,7 @@ from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.block_source import BlockSource
-from keelfs.client.warmup.blocks import Block
+from keelfs.client.warmup.blocks import WarmupBlock
 from keelfs.client.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
 
 if TYPE_CHECKING:
@@ -41,13 +41,13 @@ class Loader(abc.ABC):
     def capacity_bytes(self) -> int: ...
 
     @abc.abstractmethod
-    async def holds(self, block: Block) -> bool: ...
+    async def holds(self, block: WarmupBlock) -> bool: ...
 
     @abc.abstractmethod
-    async def _load(self, block: Block) -> bool:
+    async def _load(self, block: WarmupBlock) -> bool:
         """Returns whether the block had to be fetched."""
 
-    def _renew(self, block: Block) -> bool:
+    def _renew(self, block: WarmupBlock) -> bool:
         """Whether the block is known to be there. Counts as a use."""
         return False
 
@@ -56,7 +56,7 @@ class Loader(abc.ABC):
         """False for a while after a block was refused."""
         return self._clock.time() >= self._full_until_s
 
-    async def start(self, block: Block) -> asyncio.Task[bool] | None:
+    async def start(self, block: WarmupBlock) -> asyncio.Task[bool] | None:
         """Wait for a turn, and begin to load a block. None: it is there. The task is shared, so do not cancel it. It returns
         whether the block had to be fetched, or raises FsError or ObjectMissing."""
         ref = block.ref
@@ -92,13 +92,13 @@ class DiskLoader(Loader):
     def capacity_bytes(self) -> int:
         return self.cache.limit_bytes
 
-    async def holds(self, block: Block) -> bool:
+    async def holds(self, block: WarmupBlock) -> bool:
         return self.cache.holds(block.key)
 
-    def _renew(self, block: Block) -> bool:
+    def _renew(self, block: WarmupBlock) -> bool:
         return self.cache.holds(block.key, renew=True)
 
-    async def _load(self, block: Block) -> bool:
+    async def _load(self, block: WarmupBlock) -> bool:
         refusals = self.cache.refusals
         for _ in range(2):  # the first may join a reader's fetch, whose block is only queued for the cache, or not even that
             if not await self._source.keep(block.ref, block.place):
@@ -125,10 +125,10 @@ class GroupLoader(Loader):
     def capacity_bytes(self) -> int:
         return self._own_bytes * sum(one.weight > 0 for one in self.group.membership.members.values())
 
-    async def holds(self, block: Block) -> bool:
+    async def holds(self, block: WarmupBlock) -> bool:
         return await self.group.holds(block.ref, block.place)
 
-    async def _load(self, block: Block) -> bool:
+    async def _load(self, block: WarmupBlock) -> bool:
         if await self.holds(block):
             return False
         try:

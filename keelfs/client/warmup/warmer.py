@@ -12,7 +12,7 @@ from typing import Final
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.warmup.blocks import Block, Blocks
+from keelfs.client.warmup.blocks import Blocks, WarmupBlock
 from keelfs.client.warmup.loaders import DiskLoader, GroupLoader, Loader
 from keelfs.client.warmup.pins import FileChunk, Pins
 from keelfs.client.warmup.requests import PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
@@ -28,7 +28,7 @@ class _Warmer(abc.ABC):
     def __init__(self, blocks: Blocks, loader: Loader) -> None:
         self._blocks = blocks
         self._loader = loader
-        self._actions: dict[Action, Callable[[list[Block]], Awaitable[Answer]]] = {}
+        self._actions: dict[Action, Callable[[list[WarmupBlock]], Awaitable[Answer]]] = {}
 
     async def act(self, action: Action, ino: int, offset: int) -> Answer:
         """Raises FsError."""
@@ -48,22 +48,22 @@ class _Warmer(abc.ABC):
             except OSError as error:
                 raise FsError(error.errno or errno.EIO, "cannot change the pins") from error
 
-    async def _check(self, blocks: list[Block]) -> Answer:
+    async def _check(self, blocks: list[WarmupBlock]) -> Answer:
         return Answer(cached=_bytes([one for one in blocks if await self._loader.holds(one)]))
 
-    async def _fetch(self, blocks: list[Block]) -> Answer:
+    async def _fetch(self, blocks: list[WarmupBlock]) -> Answer:
         loads = {task: one for one in blocks if (task := await self._loader.start(one)) is not None}
         await asyncio.gather(*map(asyncio.shield, loads))
         return (await self._check(blocks))._replace(changed=_bytes([one for task, one in loads.items() if task.result()]))
 
-    async def _evict(self, blocks: list[Block]) -> Answer:
+    async def _evict(self, blocks: list[WarmupBlock]) -> Answer:
         before = await self._check(blocks)
         await self._remove(blocks)
         left = await self._check(blocks)
         return left._replace(changed=max(before.cached - left.cached, 0))
 
     @abc.abstractmethod
-    async def _remove(self, blocks: list[Block]) -> None: ...
+    async def _remove(self, blocks: list[WarmupBlock]) -> None: ...
 
 
 class GroupWarmer(_Warmer):
@@ -74,7 +74,7 @@ class GroupWarmer(_Warmer):
         self._group = loader.group
         self._actions = {Action.GROUP_FETCH: self._fetch, Action.GROUP_CHECK: self._check, Action.GROUP_EVICT: self._evict}
 
-    async def _remove(self, blocks: list[Block]) -> None:
+    async def _remove(self, blocks: list[WarmupBlock]) -> None:
         for one in blocks:
             await self._group.evict(one.ref, one.place)
 
@@ -126,11 +126,11 @@ class DiskWarmer(_Warmer):
         if self._pins.remove(key, chunk):
             self._cache.remove(key)
 
-    async def _check(self, blocks: list[Block]) -> Answer:
+    async def _check(self, blocks: list[WarmupBlock]) -> Answer:
         pinned = _bytes([one for one in blocks if self._pins.has(one.key, _chunk_of(one))])
         return (await super()._check(blocks))._replace(pinned=pinned, evictions=self._cache.evictions)
 
-    async def _pin(self, blocks: list[Block]) -> Answer:
+    async def _pin(self, blocks: list[WarmupBlock]) -> Answer:
         def pin() -> None:
             for one in blocks:
                 self._pins.add(one.key, _chunk_of(one))
@@ -144,15 +144,15 @@ class DiskWarmer(_Warmer):
             await asyncio.to_thread(pin)
         return await self._fetch(blocks)
 
-    async def _remove(self, blocks: list[Block]) -> None:
+    async def _remove(self, blocks: list[WarmupBlock]) -> None:
         await asyncio.to_thread(self._cache.settle)
         for one in blocks:
             await asyncio.to_thread(self._release, one.key, _chunk_of(one))
 
 
-def _bytes(blocks: list[Block]) -> int:
+def _bytes(blocks: list[WarmupBlock]) -> int:
     return sum(one.length for one in blocks)
 
 
-def _chunk_of(block: Block) -> FileChunk:
+def _chunk_of(block: WarmupBlock) -> FileChunk:
     return FileChunk(block.place.ino, block.place.offset // CHUNK_BYTES)

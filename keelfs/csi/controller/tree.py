@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
     from keelfs.client.attr import AttrFields
-    from keelfs.client.session.tls import TlsFiles
+    from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.csi.secret import Secret
 
 _STEP_S: Final = 30.0
@@ -171,7 +171,7 @@ def admin_of(secret: Secret) -> Iterator[AdminClient]:
         yield admin
 
 
-def _admin(secret: Secret, files: TlsFiles | None) -> contextlib.closing[AdminClient]:
+def _admin(secret: Secret, files: ClientTlsFiles | None) -> contextlib.closing[AdminClient]:
     addresses = [admin_address(server) for server in secret.servers]
     return contextlib.closing(AdminClient(addresses, _STEP_S, tls=files, insecure=secret.insecure))
 

@@ -17,7 +17,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.csi.meta import addresses
 
 
@@ -29,7 +29,7 @@ def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
     return NodeSettings(pod, listen, admin, peer, told[0], told[1], told[2], files[0], files[1], files[2])
 
 
-def prepare(data: Path, node: NodeSettings, others: str, admin: TlsFiles | None, *, may_found: bool) -> str:
+def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles | None, *, may_found: bool) -> str:
     """One attempt; returns what was done. `others`: an administration address of the cluster. Raises ClientError."""
     unfinished = data.with_name(f"{data.name}.joining")
     if unfinished.exists():  # no server has run on this directory

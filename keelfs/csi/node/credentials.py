@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Self
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access, TlsFiles
+from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.csi.mount_options import Options
 from keelfs.csi.node.record import write_private
@@ -76,7 +76,7 @@ class Credentials:
         url = self.secret.url(record.volume, record.path)
         with self.secret.files() as files:
             token = TokenSource(self.token(host, record)) if files else None
-            access = Access(TlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
+            access = Access(ClientTlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
             try:
                 meta = await MetaClient.connect(url, f"{host.name} (CSI driver)", access=access)
             except ClientError as error:

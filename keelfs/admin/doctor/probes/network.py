@@ -16,7 +16,7 @@ from cryptography import x509
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probes import credentials
-from keelfs.client.session.tls import TlsFiles
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.protos.framing import MAGIC, framed
 
@@ -101,7 +101,7 @@ def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unkn
         if ca is None:
             return _Visit(_send_large(plain, host, limit_s), None)
         try:
-            secure = TlsFiles(ca).context().current().wrap_socket(plain)
+            secure = ClientTlsFiles(ca).context().current().wrap_socket(plain)
         except TimeoutError:
             return facts.Unknown("it accepts connections, but completes no TLS handshake; the server may hang")
         except ssl.SSLError as error:

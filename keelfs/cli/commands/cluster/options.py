@@ -16,7 +16,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TlsFiles as ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles as ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses

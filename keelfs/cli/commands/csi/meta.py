@@ -52,11 +52,11 @@ def join(
     namespace: Annotated[str, typer.Option(help="Namespace of this pod.")] = NAMESPACE,
 ) -> None:
     """Make the disk of a metadata pod a node of the chart's cluster. Tries until that succeeds."""
-    from keelfs.client.session.tls import TlsFiles
+    from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.csi.meta import addresses, membership
 
     node = membership.settings_of(pod, namespace, certs)
-    admin = TlsFiles(admin_secret / "ca.crt", admin_secret / "tls.crt", admin_secret / "tls.key")
+    admin = ClientTlsFiles(admin_secret / "ca.crt", admin_secret / "tls.crt", admin_secret / "tls.key")
     told = ""
     while True:
         may_found = pod == addresses.pod(0) and not record.exists()

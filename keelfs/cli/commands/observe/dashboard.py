@@ -26,7 +26,7 @@ from keelfs.csi.names import NAMESPACE
 from keelfs.metaserver.config import ServerError, is_loopback, split_address
 
 if TYPE_CHECKING:
-    from keelfs.client.session.tls import TlsFiles
+    from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.csi.view.observer import Observer
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Logins
@@ -90,7 +90,7 @@ def _observer(namespace: str) -> Observer:
     return Observer(Api.connect("dashboard"), namespace)
 
 
-def _address(listen: str, tls: TlsFiles | None, cert: Path | None, key: Path | None) -> tuple[str, int]:
+def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Path | None) -> tuple[str, int]:
     """Raises ClientError if logins would cross a network in plain text."""
     try:
         host, port = split_address("listen", listen)
@@ -120,7 +120,7 @@ def _require_role(clients: Clients) -> None:
         say(f"warning: {error}")
 
 
-def _announce(origin: str, logins: Logins, tls: TlsFiles | None, allow_actions: bool) -> None:
+def _announce(origin: str, logins: Logins, tls: ClientTlsFiles | None, allow_actions: bool) -> None:
     from keelfs.dashboard.logins import LINK_S, sign_login
 
     if tls is None:
