@@ -86,11 +86,11 @@ async def acl_text(paths: Paths, attr: Attr, *, default: bool) -> str:
         if error.errno != errno.ENODATA:
             raise
         mode, shifts = stat.S_IMODE(mode_of(attr)), {acl.USER_OBJ: 6, acl.GROUP_OBJ: 3, acl.OTHER: 0}
-        entries = () if default else tuple(acl.Entry(tag, mode >> shift & 7) for tag, shift in shifts.items())
+        entries = () if default else tuple(acl.AclEntry(tag, mode >> shift & 7) for tag, shift in shifts.items())
     return ",".join(map(_text, entries))
 
 
-def _text(entry: acl.Entry) -> str:
+def _text(entry: acl.AclEntry) -> str:
     who = entry.id if entry.tag in (acl.USER, acl.GROUP) else ""
     return f"{_KINDS[entry.tag]}:{who}:{''.join(letter if entry.perm & bit else '-' for letter, bit in _BITS.items())}"
 
@@ -101,16 +101,16 @@ def acl_value(text: str) -> bytes:
     tags, found = {one.tag for one in entries}, list(entries)
     if tags & {acl.USER, acl.GROUP} and acl.MASK not in tags:
         masked = (one.perm for one in entries if one.tag not in (acl.USER_OBJ, acl.OTHER))
-        found.append(acl.Entry(acl.MASK, reduce(or_, masked)))
+        found.append(acl.AclEntry(acl.MASK, reduce(or_, masked)))
     return acl.encode(tuple(sorted(found, key=lambda one: (one.tag, one.id))))
 
 
-def _entry(text: str) -> acl.Entry:
+def _entry(text: str) -> acl.AclEntry:
     try:
         kind, who, letters = text.split(":")
         [tags] = [tags for name, tags in _TAGS.items() if kind in (name, name[0])]
         perm = sum({_BITS[letter] for letter in letters.replace("-", "")})
-        return acl.Entry(tags[1], perm, _number(who, tags[1])) if who else acl.Entry(tags[0], perm)
+        return acl.AclEntry(tags[1], perm, _number(who, tags[1])) if who else acl.AclEntry(tags[0], perm)
     except (ValueError, LookupError):
         raise ValueError(f"{text!r} is not an entry of an ACL, or names nobody; write for example user:1000:rw-") from None
 

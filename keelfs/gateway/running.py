@@ -63,9 +63,9 @@ def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[
 
         memories = Tenants(keys, connect, lambda _: Memory())
         return S3Gateway(memories), memories
-    from keelfs.gateway.webdav.app import Share, WebDavGateway
+    from keelfs.gateway.webdav.app import DavApp, WebDavGateway
 
-    shares = Tenants(keys, connect, Share)
+    shares = Tenants(keys, connect, DavApp)
     return WebDavGateway(shares), shares
 
 

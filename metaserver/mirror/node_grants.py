@@ -11,7 +11,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role
 from keelfs.core.cluster import claims, succession
-from keelfs.core.cluster.claims import Claim
+from keelfs.core.cluster.claims import MirrorClaim
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -25,7 +25,7 @@ async def add_own(resources: ServerResources, writes: Writes) -> None:
                 await writes.call(ops.AddGrant(grants.encode(Grant(NODE + name, Role.MIRROR))))
 
 
-def may_be_promoted(policy: Policy, claim: Claim) -> bool:
+def may_be_promoted(policy: Policy, claim: MirrorClaim) -> bool:
     """Whether the source believes this mirror if it says that it was promoted. Without TLS, a claim names no node."""
     held = policy.grants_of_name(claim.node)
     return not claim.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)

@@ -63,7 +63,7 @@ class ConnectionLimits:
     linger_s: float = 1.0
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """The interface that a connection needs from its owner (peer_transport.py)."""
 
     def made(self, connection: PeerConnection) -> None:
@@ -98,7 +98,7 @@ class PeerConnection(asyncio.Protocol):
 
     def __init__(
         self,
-        owner: Owner,
+        owner: ConnectionOwner,
         *,
         name: str,
         dialed: str | None,

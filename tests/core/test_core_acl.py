@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
-from keelfs.core.inode.acl import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, Acl, Entry
+from keelfs.core.inode.acl import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, Acl, AclEntry
 from tests import acl_text
 
 PERM = st.integers(0, 7)
@@ -25,13 +25,20 @@ LETTERS = {USER_OBJ: "U", USER: "u", GROUP_OBJ: "G", GROUP: "g", MASK: "M", OTHE
 @st.composite
 def lists(draw: st.DrawFn) -> Acl:
     """Good lists, named entries and masks or not."""
-    users = [Entry(USER, draw(PERM), one) for one in draw(st.lists(IDS, max_size=2))]
-    groups = [Entry(GROUP, draw(PERM), one) for one in draw(st.lists(IDS, max_size=2))]
-    mask = [Entry(MASK, draw(PERM))] if users or groups or draw(st.booleans()) else []
-    return (Entry(USER_OBJ, draw(PERM)), *users, Entry(GROUP_OBJ, draw(PERM)), *groups, *mask, Entry(OTHER, draw(PERM)))
+    users = [AclEntry(USER, draw(PERM), one) for one in draw(st.lists(IDS, max_size=2))]
+    groups = [AclEntry(GROUP, draw(PERM), one) for one in draw(st.lists(IDS, max_size=2))]
+    mask = [AclEntry(MASK, draw(PERM))] if users or groups or draw(st.booleans()) else []
+    return (
+        AclEntry(USER_OBJ, draw(PERM)),
+        *users,
+        AclEntry(GROUP_OBJ, draw(PERM)),
+        *groups,
+        *mask,
+        AclEntry(OTHER, draw(PERM)),
+    )
 
 
-ANY = st.lists(st.builds(Entry, st.sampled_from(list(LETTERS)), PERM, IDS), max_size=7).map(tuple)
+ANY = st.lists(st.builds(AclEntry, st.sampled_from(list(LETTERS)), PERM, IDS), max_size=7).map(tuple)
 
 
 def is_valid(entries: Acl) -> bool:

@@ -219,8 +219,8 @@ DAMAGE = {
         put(keys.clone(1, 2), codec.encode_clone(codec.KeptClone(1, 23, 3, 1))),
     ],
     40: [
-        put(keys.mirrored_by("m"), claims.encode(claims.Claim("m", "h:1", 1, 1 << 62, 1 << 62))),
-        put(keys.mirrored_by("m"), claims.encode(claims.Claim("m", "h:1", 1, 2, 1))),
+        put(keys.mirrored_by("m"), claims.encode(claims.MirrorClaim("m", "h:1", 1, 1 << 62, 1 << 62))),
+        put(keys.mirrored_by("m"), claims.encode(claims.MirrorClaim("m", "h:1", 1, 2, 1))),
     ],
     41: [
         lambda data: data.update(

@@ -16,13 +16,13 @@ from keelfs.core import invariants, keys, reads
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, ROOT, Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.lock import lock_table, locks
-from keelfs.core.lock.locks import F_RDLCK, F_UNLCK, F_WRLCK, LAST, Lock, LockSet, Owner
+from keelfs.core.lock.locks import F_RDLCK, F_UNLCK, F_WRLCK, LAST, Lock, LockOwner, LockSet
 
 #: All that a range may name, in parts few enough to list: bytes at the start, bytes at the end, and what is between them.
 PARTS = [*((at, at) for at in range(6)), (6, LAST - 6), *((at, at) for at in range(LAST - 5, LAST + 1))]
 TYPES = st.sampled_from([F_RDLCK, F_WRLCK, F_UNLCK])
 POINTS = st.integers(0, len(PARTS) - 1)
-OWNERS = [Owner(1, 1), Owner(1, 2), Owner(2, 1)]
+OWNERS = [LockOwner(1, 1), LockOwner(1, 2), LockOwner(2, 1)]
 
 
 def parts_of(lock: Lock) -> dict[int, int]:
@@ -34,13 +34,13 @@ class NaiveLocks:
     """owner -> part -> type, and nothing cleverer."""
 
     def __init__(self) -> None:
-        self.held: dict[Owner, dict[int, int]] = {owner: {} for owner in OWNERS}
+        self.held: dict[LockOwner, dict[int, int]] = {owner: {} for owner in OWNERS}
 
-    def blocks(self, owner: Owner, type_: int, wanted: Sequence[int]) -> bool:
+    def blocks(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> bool:
         others = [types for other, types in self.held.items() if other != owner]
         return type_ != F_UNLCK and any(F_WRLCK in (type_, types[part]) for types in others for part in wanted if part in types)
 
-    def set(self, owner: Owner, type_: int, wanted: Sequence[int]) -> None:
+    def set(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> None:
         for part in wanted:
             self.held[owner].pop(part, None)
             if type_ != F_UNLCK:
@@ -49,7 +49,7 @@ class NaiveLocks:
 
 @settings(max_examples=400)
 @given(st.lists(st.tuples(st.sampled_from(OWNERS), TYPES, POINTS, POINTS), max_size=30))
-def test_ranges_are_what_a_table_says(calls: list[tuple[Owner, int, int, int]]) -> None:
+def test_ranges_are_what_a_table_says(calls: list[tuple[LockOwner, int, int, int]]) -> None:
     naive, mine = NaiveLocks(), LockSet()
     for owner, type_, one, other in calls:
         low, high = sorted((one, other))
@@ -405,7 +405,7 @@ def test_circles_are_what_a_closure_says(graph: dict[int, list[int]], start: int
     def blockers(node: int) -> list[Lock]:
         return [Lock(1, other, F_WRLCK, 0, 0, 1) for other in graph.get(node, [])]
 
-    found = locks.closes_a_circle(Owner(1, start), blockers(start), lambda owner: [blockers(owner.number)])
+    found = locks.closes_a_circle(LockOwner(1, start), blockers(start), lambda owner: [blockers(owner.number)])
     assert found == (start in reached)
 
 
@@ -419,10 +419,10 @@ class LocksBesideTable(RuleBasedStateMachine):
     def start(self) -> None:
         self.room = Room()
         self.sessions = [self.room.session, self.room.open_session()]
-        self.held: dict[Owner, dict[int, int]] = {}
-        self.waiting: list[tuple[int, Owner, int, Sequence[int]]] = []
+        self.held: dict[LockOwner, dict[int, int]] = {}
+        self.waiting: list[tuple[int, LockOwner, int, Sequence[int]]] = []
 
-    def blocked(self, owner: Owner, type_: int, wanted: Sequence[int]) -> bool:
+    def blocked(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> bool:
         return type_ != F_UNLCK and any(
             F_WRLCK in (type_, types[part])
             for other, types in self.held.items()
@@ -431,7 +431,7 @@ class LocksBesideTable(RuleBasedStateMachine):
             if part in types
         )
 
-    def put(self, owner: Owner, type_: int, wanted: Sequence[int]) -> None:
+    def put(self, owner: LockOwner, type_: int, wanted: Sequence[int]) -> None:
         mine = self.held.setdefault(owner, {})
         for part in wanted:
             mine.pop(part, None)
@@ -451,7 +451,7 @@ class LocksBesideTable(RuleBasedStateMachine):
 
     @rule(who=st.integers(0, 1), number=st.integers(1, 3), type_=TYPES, one=POINTS, other=POINTS, wait=st.booleans())
     def set_lock(self, who: int, number: int, type_: int, one: int, other: int, wait: bool) -> None:
-        owner = Owner(self.sessions[who], number)
+        owner = LockOwner(self.sessions[who], number)
         low, high = sorted((one, other))
         wanted = range(low, high + 1)
         seq, result = self.room.lock(*owner, type_, PARTS[low][0], PARTS[high][1], wait=wait, pid=0)
@@ -481,7 +481,7 @@ class LocksBesideTable(RuleBasedStateMachine):
     @invariant()
     def same(self) -> None:
         found = lock_table.load(self.room.txn, self.room.file, LOCK_RECORD)
-        table: dict[Owner, dict[int, int]] = {}
+        table: dict[LockOwner, dict[int, int]] = {}
         for lock in found.held:
             table.setdefault(lock.who, {}).update(parts_of(lock))
         assert table == {owner: types for owner, types in self.held.items() if types}

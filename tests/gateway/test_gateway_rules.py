@@ -24,7 +24,7 @@ from keelfs.gateway.s3 import listing, uploads
 from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.request import Request, parsed
-from keelfs.gateway.s3.signature import Claim, Signer, claim_of
+from keelfs.gateway.s3.signature import SignatureFields, Signer, claim_of
 from tests.gateway.site import SECRET
 from tests.waiting import let_pass_async, until
 
@@ -75,7 +75,7 @@ def test_a_signature_is_valid_for_a_limited_time() -> None:
 
 
 def test_a_header_cannot_be_signed_twice() -> None:
-    claim, request = Claim("key", SCOPE, DATE, "a;host", "0", ""), Request("GET", b"/", {}, {"a": "long"})
+    claim, request = SignatureFields("key", SCOPE, DATE, "a;host", "0", ""), Request("GET", b"/", {}, {"a": "long"})
     with pytest.raises(S3Error, match="signature is wrong"):
         Signer(claim, SECRET).require_request(request)
     with pytest.raises(S3Error, match="each header once"):
@@ -135,7 +135,7 @@ async def decoded(payload: str, wire: str, headers: dict[str, str], seed: str = 
     async def receive() -> Any:
         return {"body": pieces.pop(0), "more_body": bool(pieces)}
 
-    signer = Signer(Claim("key", SCOPE, DATE, "", seed, payload), "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
+    signer = Signer(SignatureFields("key", SCOPE, DATE, "", seed, payload), "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
     return await Body(headers, receive, payload, signer).whole(1 << 20)
 
 

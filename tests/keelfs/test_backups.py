@@ -56,7 +56,7 @@ def test_a_backup_is_the_dump_in_parts(store: LocalDir, monkeypatch: pytest.Monk
     assert made.parts > 2
     assert backups.find(store) == backups.find(store, "v") == [made]
     assert b"".join(backups.read(store, made)) == data
-    stream = backups.Stream(backups.read(store, made))
+    stream = backups.PieceReader(backups.read(store, made))
     assert sum(1 for _ in dump_file.checked(stream, "it")) == 6
 
 

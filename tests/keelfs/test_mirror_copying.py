@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keelfs.admin.stores import mirror_copying, mirror_store
-from keelfs.admin.stores.mirror_copying import Replacement, Worker
+from keelfs.admin.stores.mirror_copying import MirrorCopier, Replacement
 from keelfs.admin.stores.mirror_store import claim
 from keelfs.base.errors import ClientError
 from keelfs.objects import block, ownership, sharing
@@ -79,8 +79,8 @@ class Mirror:
     def mirror_copied(self, told: changelog_pb2.CopyReport) -> None:
         self.reports.append(told)
 
-    def worker(self, **options: Any) -> Worker:
-        return Worker(self, pace=Pace(0), threads=2, **options)  # type: ignore[arg-type]
+    def worker(self, **options: Any) -> MirrorCopier:
+        return MirrorCopier(self, pace=Pace(0), threads=2, **options)  # type: ignore[arg-type]
 
     def is_whole(self) -> bool:
         def blocks(store: LocalDir) -> dict[str, bytes]:

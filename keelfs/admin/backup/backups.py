@@ -163,7 +163,7 @@ class _Spool:
         return kept
 
 
-class Stream:
+class PieceReader:
     """Presents pieces as a file that is read from start to end."""
 
     def __init__(self, pieces: Iterable[bytes]) -> None:

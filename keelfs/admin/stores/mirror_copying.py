@@ -87,7 +87,7 @@ class Look(NamedTuple):
     rest: int  # more slices have to be copied, after this number; 0 = none
 
 
-class Fate(NamedTuple):
+class BlockOutcome(NamedTuple):
     """What happened to one block."""
 
     slice: Slice
@@ -109,7 +109,7 @@ class Replacement(ClientError):
     """The mirror now has another store, or is no longer a mirror."""
 
 
-class Worker:
+class MirrorCopier:
     """`once` copies what there is; `follow` continues forever. `patient`: wait when a store fails, and report it. `deep`: also
     read existing objects, and replace damaged ones. `before`: copy only for these volumes, from their earlier stores."""
 
@@ -146,7 +146,7 @@ class Worker:
         self._told_s = 0.0
         self._garbage: dict[str, float] = {}  # key -> time since which the object has been garbage
         self.blocks = self.bytes = self.there = 0
-        self._lost: dict[str, Fate] = {}
+        self._lost: dict[str, BlockOutcome] = {}
         self._opening = threading.Lock()
 
     @property
@@ -283,7 +283,7 @@ class Worker:
 
     def _copy(self, slices: Iterable[Slice]) -> None:
         """Copy slices in order. Raises the same errors as `once`."""
-        running: set[Future[Fate]] = set()
+        running: set[Future[BlockOutcome]] = set()
         with ThreadPoolExecutor(self._threads, thread_name_prefix="copy") as threads:
             try:
                 for one in slices:
@@ -301,7 +301,7 @@ class Worker:
                 threads.shutdown(wait=False, cancel_futures=True)
                 raise
 
-    def _settle(self, running: set[Future[Fate]]) -> None:
+    def _settle(self, running: set[Future[BlockOutcome]]) -> None:
         done, _ = wait(running, _REPORT_S, FIRST_COMPLETED)
         if self._clock() - self._told_s >= _REPORT_S:  # even without progress, because the status shows the reason
             self._report()
@@ -317,7 +317,7 @@ class Worker:
             else:
                 self._lost[fate.key] = fate
 
-    def _copy_block(self, one: Slice, index: int, place: Place) -> Fate:
+    def _copy_block(self, one: Slice, index: int, place: Place) -> BlockOutcome:
         """Copy one block. Runs in a thread."""
         size = block_size(one.size, index, place.block_bytes)
         key = place.objects.key(one.number, index, size)
@@ -325,7 +325,7 @@ class Worker:
         outcome = self._insist(
             lambda: copy_block(self._open(place.source), self._open(place.target), key, wanted, self._pace, deep=self._deep)
         )
-        return Fate(one, key, size, outcome)
+        return BlockOutcome(one, key, size, outcome)
 
     def _insist(self, step: Callable[[], T]) -> T:
         """Run a step; if the worker is patient, repeat it until it succeeds."""
@@ -380,7 +380,7 @@ class Worker:
     def look_again(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
         """Run a full scan and remove garbage. With large stores that takes long, so new slices are copied meanwhile."""
         with connect() as client:
-            other = Worker(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
+            other = MirrorCopier(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
             other._is_quiet, other._garbage = True, self._garbage
             try:
                 other.once()

@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
-from keelfs.admin.stores.mirror_copying import Worker
+from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -96,7 +96,7 @@ def _require_free(store: ObjectStore, volume: admin_pb2.Volume, url: str) -> Non
 
 def _copy(client: AdminClient, name: str, old: str) -> None:
     """Copy the objects that the new store lacks. Raises ClientError when the old one lacks them, too."""
-    worker = Worker(client, pace=Pace(0), before={name: old})
+    worker = MirrorCopier(client, pace=Pace(0), before={name: old})
     try:
         done = worker.once()
     finally:

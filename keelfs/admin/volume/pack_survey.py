@@ -32,7 +32,7 @@ COST_MAX: Final = EXTENTS_MAX
 _COST_MIN: Final = COST_MAX // CHUNKS_MAX
 
 
-class Owner(NamedTuple):
+class HoldingChunk(NamedTuple):
     """A chunk that holds a slice."""
 
     ino: int
@@ -44,7 +44,7 @@ class LiveRange(NamedTuple):
     """A range of a slice that is in use, and owners that fit into one Repack. The extent's `pos` has no meaning."""
 
     extent: Extent
-    owners: set[Owner]
+    owners: set[HoldingChunk]
 
 
 class PackSurvey:
@@ -53,7 +53,7 @@ class PackSurvey:
     def __init__(self, settings: DataSettings, must_move: Callable[[Extent], bool] | None = None) -> None:
         self._must_move = must_move
         self._settings = settings
-        self._waiting: dict[int, dict[Owner, list[Extent]]] = {}  # by slice
+        self._waiting: dict[int, dict[HoldingChunk, list[Extent]]] = {}  # by slice
         self._count = 0  # of the extents in `_waiting`
         self._decided = SliceSet()  # a walk meets a file once for each of its names
         self._first, self._end = 0, ZEROS  # the slice numbers of this walk
@@ -61,7 +61,7 @@ class PackSurvey:
 
     def add(self, ino: int, chunk: int, known: ChunkMap) -> list[list[LiveRange]]:
         """Record a chunk, whose map has `owners`. Returns the live ranges of each slice that should be repacked now."""
-        owner = Owner(ino, chunk, min(max(len(known.extents), _COST_MIN), COST_MAX))
+        owner = HoldingChunk(ino, chunk, min(max(len(known.extents), _COST_MIN), COST_MAX))
         held: dict[int, list[Extent]] = {}
         for one in filter(self._is_candidate, known.extents):
             held.setdefault(one.slice, []).append(one)
@@ -116,7 +116,7 @@ class PackSurvey:
         self._count -= sum(map(len, self._waiting.pop(number).values()))
 
 
-def _live_ranges(owners: Mapping[Owner, list[Extent]]) -> list[LiveRange]:
+def _live_ranges(owners: Mapping[HoldingChunk, list[Extent]]) -> list[LiveRange]:
     """The used ranges of one slice, in order. Overlapping extents become one range, so that clones still share their data."""
     live: list[LiveRange] = []
     cost = end = 0  # of the last range

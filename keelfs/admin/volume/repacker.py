@@ -11,7 +11,7 @@ import errno
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from keelfs.admin.volume.pack_survey import COST_MAX, LiveRange, Owner
+from keelfs.admin.volume.pack_survey import COST_MAX, HoldingChunk, LiveRange
 from keelfs.base.errors import FsError
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.objects.slices import ChunkMap, Extent
@@ -23,11 +23,11 @@ class _NewPack:
 
     payload: bytearray = field(default_factory=bytearray)
     sources: list[Extent] = field(default_factory=list)
-    owners: set[Owner] = field(default_factory=set)
+    owners: set[HoldingChunk] = field(default_factory=set)
     cost: int = 0
     gain: Gain = field(default_factory=lambda: Gain(slices=-1))
 
-    def cost_with(self, owners: set[Owner]) -> int:
+    def cost_with(self, owners: set[HoldingChunk]) -> int:
         return self.cost + sum(one.cost for one in owners - self.owners)
 
 

@@ -138,7 +138,7 @@ def restore(
             )
         chosen = fitting[-1]
         with asked(url, admin_at) as client, byte_progress("restoring", chosen.size) as advance:
-            source = backups.Stream(backups.read(opened, chosen))
+            source = backups.PieceReader(backups.read(opened, chosen))
             frames = dump_file.checked(source, chosen.name, lambda count: advance(count, chosen.size))
             done = load(client, frames, name, store, adopt=adopt, force=force)
     if as_json:

@@ -220,13 +220,13 @@ def copy(
     as_json: JsonOption = False,
 ) -> None:
     """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
-    from keelfs.admin.stores.mirror_copying import Worker
+    from keelfs.admin.stores.mirror_copying import MirrorCopier
     from keelfs.objects.copying import Pace
     from keelfs.objects.object_store import store_errors
 
     configure_logs("info" if follow else "warning", settings().log_format, None)
     with asked(server, admin_at) as client:
-        worker = Worker(client, pace=Pace(parse_size(rate)), threads=threads, patient=follow, deep=deep)
+        worker = MirrorCopier(client, pace=Pace(parse_size(rate)), threads=threads, patient=follow, deep=deep)
         with store_errors("copying ended early", "Run it again to continue."), closing(worker):
             if follow:
                 os.nice(5)

@@ -28,7 +28,7 @@ SOURCE_MAX: Final = 4096
 _FIXED: Final = struct.Struct(">BQqq")
 
 
-class Claim(NamedTuple):
+class MirrorClaim(NamedTuple):
     """`cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The mirror has everything
     up to `index`, which was written at `now_ns`. This was recorded at `heard_ns`."""
 
@@ -40,24 +40,24 @@ class Claim(NamedTuple):
     node: str = ""  # the identity that has reported this
 
 
-def encode(claim: Claim) -> bytes:
+def encode(claim: MirrorClaim) -> bytes:
     text = f"{claim.source}\0{claim.node}" if claim.node else claim.source
     return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.heard_ns) + text.encode()
 
 
-def decode(key: bytes, value: bytes) -> Claim:
+def decode(key: bytes, value: bytes) -> MirrorClaim:
     """Raises CorruptState."""
     if len(value) < _FIXED.size or value[0] != VERSION:
         raise CorruptState("the claim of a mirror has an unknown format")
     _, index, now_ns, heard_ns = _FIXED.unpack_from(value)
     try:
         source, _, node = value[_FIXED.size :].decode().partition("\0")
-        return Claim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node)
+        return MirrorClaim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node)
     except ValueError as error:
         raise CorruptState(f"the claim of a mirror cannot be read: {error}") from error
 
 
-def all_claims(txn: ReadTxn) -> Iterator[Claim]:
+def all_claims(txn: ReadTxn) -> Iterator[MirrorClaim]:
     """All claims, in order of the clusters' ids."""
     for key, value in txn.scan(keys.MIRRORED_BY):
         yield decode(key, value)
@@ -79,7 +79,7 @@ def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= CLAIMS_MAX:
         raise FsError(errno.ENOSPC, f"{CLAIMS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
-    txn.put(key, encode(Claim(op.cluster, op.source, op.index, min(op.now_ns, ctx.entry_ns), ctx.entry_ns, op.node)))
+    txn.put(key, encode(MirrorClaim(op.cluster, op.source, op.index, min(op.now_ns, ctx.entry_ns), ctx.entry_ns, op.node)))
     return Result(count=1)
 
 

@@ -52,7 +52,7 @@ _AFTER: Final = {
 }
 
 
-class Entry(NamedTuple):
+class AclEntry(NamedTuple):
     """An ACL entry: a user or group (`tag`, and `id` for named ones) and its permissions (`perm`: r 4, w 2, x 1)."""
 
     tag: int
@@ -60,7 +60,7 @@ class Entry(NamedTuple):
     id: int = _NO_ID
 
 
-Acl: TypeAlias = tuple[Entry, ...]
+Acl: TypeAlias = tuple[AclEntry, ...]
 
 
 class Inherited(NamedTuple):
@@ -80,7 +80,7 @@ def decode(value: bytes) -> Acl:
         raise FsError(errno.EOPNOTSUPP, f"an ACL has version {_VERSION}")
     if len(value) > _HEADER.size + ENTRIES_MAX * _ENTRY.size:
         raise FsError(errno.E2BIG, f"an ACL has at most {ENTRIES_MAX} entries")
-    found = [Entry._make(one) for one in _ENTRY.iter_unpack(memoryview(value)[_HEADER.size :])]
+    found = [AclEntry._make(one) for one in _ENTRY.iter_unpack(memoryview(value)[_HEADER.size :])]
     # Ids of unnamed entries are ignored, so that equal ACLs always have equal bytes.
     return tuple([one if one.tag in _NAMED else one._replace(id=_NO_ID) for one in found])
 
@@ -128,7 +128,7 @@ def inherit(default: Acl, mode: int) -> Inherited:
     return Inherited(mode & ~0o777 | mode_bits(masked), masked if says_more(masked) else None)
 
 
-def _places(acl: Acl) -> list[tuple[Entry, int | None]]:
+def _places(acl: Acl) -> list[tuple[AclEntry, int | None]]:
     """The entries, each with its bit position in a mode. The group position belongs to the mask, if there is one."""
     places = _SHIFT_MASKED if any(one.tag == MASK for one in acl) else _SHIFT
     return [(one, places.get(one.tag)) for one in acl]

@@ -11,7 +11,7 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, Granted
-from keelfs.core.lock.locks import Lock, LockSet, Owner, closes_a_circle, decode, encode
+from keelfs.core.lock.locks import Lock, LockOwner, LockSet, closes_a_circle, decode, encode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NO_LOCKS = LockSet()
@@ -65,7 +65,7 @@ def deadlock(txn: ReadTxn, kind: int, wanted: Lock, blockers: list[Lock]) -> boo
     """Whether waiting for `blockers` would be a deadlock for `wanted`. Owners that are not processes do not count."""
     left = _SEARCH_MAX
 
-    def waits_of(owner: Owner) -> list[list[Lock]]:
+    def waits_of(owner: LockOwner) -> list[list[Lock]]:
         nonlocal left
         found = []
         for _, value in txn.scan(keys.lock_waits(owner.session)) if left > 0 else ():

@@ -42,7 +42,7 @@ _LOCK: Final = struct.Struct(">QQBQQI")
 _WAITER: Final = struct.Struct(">QQBQQIQ")
 
 
-class Owner(NamedTuple):
+class LockOwner(NamedTuple):
     session: int
     number: int
 
@@ -58,8 +58,8 @@ class Lock(NamedTuple):
     pid: int
 
     @property
-    def who(self) -> Owner:
-        return Owner(self.session, self.owner)
+    def who(self) -> LockOwner:
+        return LockOwner(self.session, self.owner)
 
     def blocks(self, wanted: Lock) -> bool:
         return (
@@ -204,10 +204,10 @@ def _by_range(lock: Lock) -> tuple[int, int, int, int]:
     return lock.first, lock.last, lock.session, lock.owner
 
 
-def closes_a_circle(who: Owner, blockers: list[Lock], waits_of: Callable[[Owner], list[list[Lock]]]) -> bool:
+def closes_a_circle(who: LockOwner, blockers: list[Lock], waits_of: Callable[[LockOwner], list[list[Lock]]]) -> bool:
     """Whether the owners that block `who` wait, directly or indirectly, for `who`. `waits_of` returns, for each waiting request
     of an owner, the locks that block it."""
-    seen: set[Owner] = set()
+    seen: set[LockOwner] = set()
     ahead = [lock.who for lock in blockers]
     while ahead:
         owner = ahead.pop()

@@ -44,7 +44,7 @@ class Record(BaseModel, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class CatalogEntry:
     handle: Handle
     ino: int
     record: Record
@@ -57,16 +57,16 @@ class Entry:
         return joined(self.handle.directory, self.record.path)
 
 
-async def read(tree: Tree, handle: Handle) -> Entry | None:
+async def read(tree: Tree, handle: Handle) -> CatalogEntry | None:
     ino = await tree.find(handle.entry)
     text = await tree.xattr(ino, _RECORD) if ino else b""
     try:
-        return Entry(handle, ino, Record.model_validate_json(text)) if text else None
+        return CatalogEntry(handle, ino, Record.model_validate_json(text)) if text else None
     except ValidationError:
         raise CsiError(StatusCode.FAILED_PRECONDITION, f"the record of {handle} is damaged; remove {handle.entry}") from None
 
 
-async def data_of(tree: Tree, entry: Entry) -> int:
+async def data_of(tree: Tree, entry: CatalogEntry) -> int:
     """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
     ino = await tree.find(entry.path)
     if not ino or entry.handle.kind is HandleKind.SNAPSHOT:
@@ -75,7 +75,7 @@ async def data_of(tree: Tree, entry: Entry) -> int:
     return ino if is_own else 0
 
 
-async def existing(tree: Tree | None, handle: Handle) -> tuple[Entry, int]:
+async def existing(tree: Tree | None, handle: Handle) -> tuple[CatalogEntry, int]:
     """An entry and the inode of its data. Raises CsiError (NOT_FOUND)."""
     entry = tree and await read(tree, handle)
     ino = await data_of(tree, entry) if tree and entry else 0
@@ -91,7 +91,7 @@ def not_found(text: str, kind: HandleKind) -> CsiError:
 
 
 @contextlib.asynccontextmanager
-async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[Entry]:
+async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[CatalogEntry]:
     """The entry with this record, created if necessary. A caller does not repeat a refused call, so a refusal removes an
     unfinished entry. Raises CsiError (ALREADY_EXISTS) if the name has another record."""
     entry = await read(tree, handle)
@@ -131,7 +131,7 @@ async def _require_no_claim(tree: Tree, ino: int, path: str) -> None:
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
-async def _create(tree: Tree, handle: Handle, record: Record) -> Entry:
+async def _create(tree: Tree, handle: Handle, record: Record) -> CatalogEntry:
     await tree.set_xattr(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
     entry = await read(tree, handle)  # another controller may have been faster
     if entry is None or entry.record != record:

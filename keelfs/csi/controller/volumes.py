@@ -19,7 +19,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.model import implied_inodes
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.catalog import DATA, MADE, MARK, Entry, Record
+from keelfs.csi.controller.catalog import DATA, MADE, MARK, CatalogEntry, Record
 from keelfs.csi.controller.handles import joined
 from keelfs.csi.controller.tree import Tree, opened
 from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
@@ -149,7 +149,7 @@ async def _create(tree: Tree, wanted: VolumeRequest) -> int:
     return quota
 
 
-async def _prepare(tree: Tree, wanted: VolumeRequest, entry: Entry) -> None:
+async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> None:
     given, staged = wanted.parameters, await tree.child(entry.ino, DATA)
     if staged is None and await tree.xattr(entry.ino, MADE):
         return  # it was published; an empty directory must not replace it
@@ -166,7 +166,7 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: Entry) -> None:
     await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
 
 
-async def _copy(tree: Tree, source: Handle, entry: Entry, capacity: Capacity) -> int:
+async def _copy(tree: Tree, source: Handle, entry: CatalogEntry, capacity: Capacity) -> int:
     _, original = await catalog.existing(tree, source)
     await _require_room(tree, original, capacity)
     await tree.clone(original, entry.ino, DATA)
@@ -181,7 +181,7 @@ async def _require_room(tree: Tree, ino: int, capacity: Capacity) -> None:
         raise CsiError(StatusCode.OUT_OF_RANGE, f"the source holds {used} bytes; request at least that much")
 
 
-async def _publish(tree: Tree, entry: Entry) -> int:
+async def _publish(tree: Tree, entry: CatalogEntry) -> int:
     above, name = posixpath.split(entry.path)
     await tree.move(entry.ino, DATA, await catalog.parents(tree, above), name)
     if ino := await catalog.data_of(tree, entry):
@@ -191,7 +191,7 @@ async def _publish(tree: Tree, entry: Entry) -> int:
     raise CsiError(StatusCode.FAILED_PRECONDITION, f"/{entry.path} was created for this claim, and then moved or removed")
 
 
-def _occupied(entry: Entry) -> CsiError:
+def _occupied(entry: CatalogEntry) -> CsiError:
     return CsiError(
         StatusCode.FAILED_PRECONDITION,
         f"/{entry.path} exists in volume {entry.handle.volume}, and was not created for this claim. Use another name for the "

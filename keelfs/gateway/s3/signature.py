@@ -27,7 +27,7 @@ _EMPTY: Final = hashlib.sha256().hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class SignatureFields:
     """What a request says of its signature."""
 
     key: str
@@ -41,7 +41,7 @@ class Claim:
 class Signer:
     """Checks the signatures of one request. Each chunk's signature depends on the one before."""
 
-    def __init__(self, claim: Claim, secret: str) -> None:
+    def __init__(self, claim: SignatureFields, secret: str) -> None:
         self._claim = claim
         self._key = f"AWS4{secret}".encode()
         for part in claim.scope.split("/"):
@@ -78,7 +78,7 @@ class Signer:
         self._require(signature, "-TRAILER", self._previous, sha256)
 
 
-def claim_of(request: Request, now: float) -> Claim:
+def claim_of(request: Request, now: float) -> SignatureFields:
     """Raises S3Error if the request is not signed, or not valid at this time."""
     headers, query = request.headers, request.query
     scheme, _, rest = headers.get("authorization", "").partition(" ")
@@ -104,7 +104,7 @@ def claim_of(request: Request, now: float) -> Claim:
     credential = _CREDENTIAL.fullmatch(fields.get("Credential", ""))
     if credential is None or credential[2][:8] != date[:8] or not {"SignedHeaders", "Signature"} <= fields.keys():
         raise S3Error("AuthorizationHeaderMalformed", "the signature needs Credential, SignedHeaders and Signature")
-    return Claim(credential[1], credential[2], date, fields["SignedHeaders"], fields["Signature"], payload)
+    return SignatureFields(credential[1], credential[2], date, fields["SignedHeaders"], fields["Signature"], payload)
 
 
 def _seconds(date: str) -> int:

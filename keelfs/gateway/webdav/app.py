@@ -32,7 +32,7 @@ THREADS: Final = 32  # of one key; further requests wait
 _HEADERS: Final = [(b"content-security-policy", b"sandbox"), (b"x-content-type-options", b"nosniff")]
 
 
-class Share:
+class DavApp:
     """The WsgiDAV of one access key, which holds the key's WebDAV locks."""
 
     def __init__(self, tree: Tree) -> None:
@@ -52,7 +52,7 @@ class Share:
 
 
 class WebDavGateway:
-    def __init__(self, tenants: Tenants[Share]) -> None:
+    def __init__(self, tenants: Tenants[DavApp]) -> None:
         self._tenants = tenants
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -79,7 +79,7 @@ class WebDavGateway:
                 return
             await share.app(scope, receive, send_safely)
 
-    def _tenant(self, authorization: bytes) -> Tenant[Share] | None:
+    def _tenant(self, authorization: bytes) -> Tenant[DavApp] | None:
         scheme, _, encoded = authorization.partition(b" ")
         try:
             name, _, secret = base64.b64decode(encoded).partition(b":")
