@@ -230,7 +230,9 @@ class KernelDriver:
 
     def _receive(self, size: int) -> float:
         """Handle one request, and return the time. Never raises: a malformed request is counted, and answered if it has a
-        number."""
+        number.
+
+        Every request passes here, so the steps are inlined: each extra call would slow down all cached requests."""
         meter = self._meter
         began_s = 0.0 if meter is None else monotonic()
         try:
@@ -252,10 +254,10 @@ class KernelDriver:
             return monotonic()
         ino, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, None, 0.0
         try:
-            self._check_lease()
+            self._check_lease()  # after a pause of this process, the caches must expire before they answer
             value = route.call(self._port, ino, request, _caller(uid, gid, pid))
             if value.__class__ is CoroutineType:
-                value = eager.start(value)
+                value = eager.start(value)  # most coroutines finish without waiting, and then need no task
             if getattr(value, "__await__", None) is not None:
                 self._answer_later(unique, route, ino, request, pid, value)
             elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value)):

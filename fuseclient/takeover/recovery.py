@@ -29,6 +29,7 @@ _log = get_logger(__name__)
 async def recover(records: TakeoverRecords, worker: WorkerSession, files: FileSystem) -> None:
     """The session may end at any `await`. Then the records drop what is lost, so read them anew after each."""
     meta = worker.meta
+    # The earlier workers' changes come first: the attributes below must include them, and later writes go on top of them.
     await asyncio.gather(*(answer for _, answer in worker.inherited), return_exceptions=True)
     if (drained := meta.drained()) is not None:
         await drained

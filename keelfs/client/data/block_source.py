@@ -158,14 +158,18 @@ class BlockSource:
     async def _read(
         self, ref: BlockRef, start: int, length: int, packed: Extent | None, place: Place | None, *, whole: bool
     ) -> list[Buffer]:
-        known = self._from_memory(ref, start, length)
-        if known is not None:
-            return known
+        """One attempt at `read`. Raises UrlNeeded, so that `read` can renew the URLs and try again."""
+        cached = self._from_memory(ref, start, length)
+        if cached is not None:
+            return cached
         first, last = start >> _SHIFT, (start + length - 1) >> _SHIFT
         wider = None  # more segments to fetch, as `_fetch` takes them
+        # A request to the store costs more than a few extra bytes. So fetch the whole block if it is small, or if the read
+        # needs half of it anyway. If its fetch is already under way, joining that costs no request at all.
         if ref.size <= _WHOLE_BYTES or 2 * length >= ref.size or (ref, 0, 0) in self._fetching:
             wider = (0, 0)
         elif whole:
+            # The rest of a pack belongs to other files, which are perhaps never read.
             wider = (0, 0) if packed is None else self._of_pack(ref, packed)
         try:
             if wider is not None:
@@ -173,7 +177,7 @@ class BlockSource:
                     segments = await self._segments(ref, *wider, place, is_random=False)
                     return cut(segments[first - wider[0] : last + 1 - wider[0]], start & _MASK, length)
                 except BlockCorrupt:
-                    pass  # the requested part may be undamaged
+                    pass  # each segment has its own checksum, so the requested ones may still be intact
             return cut(await self._segments(ref, first, last - first + 1, place, is_random=True), start & _MASK, length)
         except BlockCorrupt as error:
             raise self._damaged(ref, error) from error

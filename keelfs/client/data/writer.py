@@ -339,10 +339,11 @@ class Writer:
                 await self._number(carrier)
             inline = extent.contents() if extent.is_inline else b""
             size = len(inline) or carrier.size
+            # The extents of a pack share one slice, whose digests are sent only once.
             is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
             digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
             slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
-        if self._forsaken:
+        if self._forsaken:  # checked last, because the session may have ended while we waited for slice numbers
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
         dated = self.mtime_ns > self.written_ns
@@ -352,7 +353,7 @@ class Writer:
             )
         except BaseException as error:
             self._kill_priv = self._kill_priv or kill_priv
-            if not isinstance(error, Refusal):
+            if not isinstance(error, Refusal):  # the commit may have taken effect, so its objects must not be deleted
                 for carrier in _carriers(batch):
                     carrier.unsure = True
             raise
@@ -363,6 +364,7 @@ class Writer:
             if self.dirty.remove(extent) and extent.is_inline:
                 self._budget.give(extent.length)
         last = slices[-1]
+        # The leader puts appended data at the true end of the file, which another mount may have moved.
         moved = append and attr.fields.size != last.chunk * CHUNK_BYTES + last.pos + last.length
         self._hooks.committed(attr, slices, moved)
 

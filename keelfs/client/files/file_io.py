@@ -709,14 +709,18 @@ class FileIo:
         """Open the file at the server again, and give up one of its `opens`. `why`: if set, the reason for which its written
         data must be set aside. `resumes`: the journal has done that already."""
         try:
-            async with file.exclusive:
+            async with file.exclusive:  # no write may come between the old data and the new attributes
+                # Deal with the written data first. The open fails if the file is gone, and the data must be safe by then.
                 if resumes or await self._rescue(file, why):
+                    # The data is in a copy now. Drop it and distrust the attributes, even if the open below fails.
                     await self._start_over(file, file.attr)
                     file.version, file.suspended, file.stale = 0, False, True
                 tick = self._attrs.tick
                 response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
                 file.holds += 1
                 attr = self._cache.learn(response.attr, tick)
+                # The version goes backwards if the server never got changes that were applied here. `refresh` ignores older
+                # attributes, so they must be forced on the file. A suspended file waits for the replay of the journal.
                 if not file.suspended and (resumes or why or (version_of(attr) < file.version and not file.dirty)):
                     await self._start_over(file, attr)
         finally:

@@ -119,7 +119,7 @@ class QuotaReservation:
         until, backoff = self._now() + GIVE_UP_S, Backoff(_RETRY)
         while True:
             growth = file.data.growth(offset, length)
-            if growth is None:
+            if growth is None:  # only the chunk map shows which bytes are overwritten, and so need no quota
                 await file.data.locate(offset, length)
                 continue
             if self.take(file, offset, length):
@@ -127,6 +127,8 @@ class QuotaReservation:
             try:
                 pool, short = await self._ask(file, growth)
             except FsError as error:
+                # EAGAIN: the leader is asking other mounts to return quota. write(2) must not pass that on, so it becomes
+                # EDQUOT if they take too long.
                 if error.errno == errno.EAGAIN and self._now() < until:
                     await self._time.sleep(backoff.next())
                     continue
@@ -137,9 +139,9 @@ class QuotaReservation:
                 if not pool.number:
                     return length
                 if not short:
-                    continue
+                    continue  # another file may have used the grant meanwhile, so `take` must check again
                 refusal = FsError(errno.EDQUOT, "a quota is exhausted")
-            count = self._part(file, offset, length)
+            count = self._part(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
             if not count:
                 raise refusal
             return count

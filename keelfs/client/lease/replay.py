@@ -155,6 +155,8 @@ class Replay:
     # --- names ---
 
     async def _name(self, request: pb.Request, kind: str, attr: Attr) -> None:
+        """Replay a change that gives an inode a name. The program was told long ago that it succeeded, so a refusal must not
+        lose data: try another name, then a copy. Only if neither is possible is the change left out."""
         message, ino = getattr(request, kind), attr.ino
         fields = ("parent2", "name2") if kind == "rename" else ("parent", "name")
         wanted: Name = (getattr(message, fields[0]), getattr(message, fields[1]))

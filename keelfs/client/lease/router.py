@@ -240,7 +240,9 @@ class Router:
         return await self.change(request)
 
     def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
+        """Apply a change locally, add it to the journal, and return the answer that the leader will give. Raises FsError."""
         state, packer, pack = self.state, self.journal.packer, None
+        # Ask the packer first: once the change is applied, it cannot be refused any more.
         spills = kind == "commit_slices" and request.commit_slices.spills
         parts = packer.admit(request.commit_slices) if spills and packer is not None else None
         if spills and parts is None:
@@ -249,6 +251,8 @@ class Router:
         op = accept(request, kind)
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
         result = state.apply(op, now_ns)
+        # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
+        # `seen`, `before` and `found` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
         if before:
             request.before = before
