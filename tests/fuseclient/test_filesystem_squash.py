@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 
 import pytest
@@ -10,8 +11,9 @@ from local_mount import SUPERUSER, USER, data_path
 from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
+from keelfs.client import operations
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import AttrChanges, Caller
+from keelfs.client.operations import AttrChanges, Caller, member
 from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.protos import meta_pb2 as pb
 
@@ -43,6 +45,20 @@ def last(meta: LocalMeta, op: str) -> tuple[int, int, bool]:
 )
 def test_who_is_mapped(who: str, uid: int, mapped: bool) -> None:
     assert Squash(who).maps(Caller(uid, uid, 1)) == mapped
+
+
+async def test_no_operation_with_a_caller_bypasses_squashing(meta: LocalMeta) -> None:
+    """A wrapper passes on every call that it does not define, so a new operation would run with root's own rights."""
+    files = FileSystem(meta, data_path(meta))
+    squashed = SquashedCalls(files, Squash("root"))
+    with_caller = [
+        name
+        for protocol in (operations.Operations, *operations._PARTS.values())
+        for name, function in inspect.getmembers(protocol, inspect.isfunction)
+        if "Caller" in function.__annotations__.values()
+    ]
+    assert {"lookup", "setattr", "copy_range", "opendir"} <= set(with_caller)
+    assert [name for name in with_caller if member(squashed, name) == member(files, name)] == []
 
 
 async def test_changes_of_mapped_callers_are_enforced_and_of_others_not(meta: LocalMeta) -> None:
