@@ -25,6 +25,7 @@ _SOME: Final = 50  # of so many operations one is mistreated
 
 def patch(owner: Any, **parts: Any) -> None:
     for name, part in parts.items():
+        getattr(owner, name)  # after a rename, the patch must fail rather than leave the code intact
         setattr(owner, name, part)
 
 
