@@ -60,7 +60,7 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
         (scene.state() / "leaving").write_text(f"{second}\n")  # as the hook of a pod that is evicted
         wait_for_one_pod(scene, "keelfs:1", but=second)
         log.write(b"d")
-    scene.kill_pods()  # the unmount waits for a pod that stores the journal
+    scene.kill_pods()  # the unmount waits for a pod that stores the takeover records
     scene.leave()
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
 

@@ -39,7 +39,7 @@ def marked(size: int) -> bytes:
 
 
 def any_has(top: Path, wanted: bytes) -> bool:
-    """Whether a file below `top` has these bytes. Skips holes: the journal and the state are sparse."""
+    """Whether a file below `top` has these bytes. Skips holes: the takeover records and the state are sparse."""
     for path in [top] if top.is_file() else [Path(folder, name) for folder, _, names in os.walk(top) for name in names]:
         with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:  # a socket, removed, or no more data
             end = 0
@@ -89,7 +89,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
         os.kill(worker, signal.SIGABRT)
         held.serves(1)
     assert all(path.read_bytes() == data for path, data in files.items())
-    in_journal = any_has(held.state, MARKER)  # a dropped record keeps its bytes
+    in_records = any_has(held.state, MARKER)  # a dropped record keeps its bytes
     held.end()
     server.keelfs("volume", "dump", url, home / f"{name}.dump")
     server.keelfs("volume", "backup", "run", url)
@@ -110,7 +110,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
         "cache": any_has(home / f"{name}.cache", MARKER),
         "metadata": any_has(server.data(), MARKER),
         "dumps": MARKER in dumped,
-        "journal": in_journal,
+        "records": in_records,
         "core": any_has(home / f"{name}.cwd", MARKER),
         "logs": any(any_has(path, MARKER) for path in home.glob("*.log")),
     }
@@ -140,7 +140,7 @@ def test_an_encrypted_volume_leaves_no_plaintext(server: Cluster, bucket: str) -
 def test_the_same_search_finds_the_data_of_a_plain_volume(home: Path, bucket: str) -> None:
     with Cluster(home, env=CREDENTIALS) as own:
         own.server.start()
-        assert places_with_marker(own, "open", bucket, ()) == {"store", "cache", "metadata", "dumps", "journal", "core"}
+        assert places_with_marker(own, "open", bucket, ()) == {"store", "cache", "metadata", "dumps", "records", "core"}
 
 
 def test_changed_cut_exchanged_and_plain_objects_are_refused(server: Cluster) -> None:

@@ -398,7 +398,7 @@ class FileIo:
         if handle is not None:  # otherwise another process has issued it, and the file has to be opened again
             file, count = handle.file, len(data)
             is_slow = (
-                # The write may be refused: the file is immutable or append-only, or the grant is.
+                # The write may be refused: the file is immutable or append-only, or the grant restricts writes.
                 file.fixed
                 or self.terms is not None
                 # Something has to follow it: a flush, or a drop of the kernel's pages. A fenced handle has `sync`, too.
