@@ -13,7 +13,7 @@ from tests.kubernetes.harness.namespace import Namespace
 from tests.kubernetes.harness.site import ROOT
 
 _LOCK = ROOT / "requirements-image.lock"
-_SIZE_MAX = 300 << 20
+_SIZE_MAX = 245 << 20
 #: Imports every module but those that need other extras or numpy. Prints the user, and the modules that had no bytecode.
 _IMPORT_ALL = """
 import importlib, os, pkgutil, sys
