@@ -522,7 +522,7 @@ class AdminClient:
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         tls = self._access.tls
         if tls is None:
-            why = f"{node} does not answer like the administration port of a KeelFS server. {TLS_ADVICE}"
+            why = f"{node} does not answer like the administration port of a KeelFS server; check the port. {TLS_ADVICE}"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         if _GIVEN_UP in details:
             why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
