@@ -25,7 +25,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import uvloop
 
@@ -72,9 +72,6 @@ from keelfs.raft.api import StateMachine
 from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Member
-
-if TYPE_CHECKING:
-    pass
 
 #: Serves the metrics of a server while the context lasts.
 Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
