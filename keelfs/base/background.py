@@ -66,10 +66,10 @@ def tell_systemd(path: str, message: str) -> None:
         notify.sendto(message.encode(), address)
 
 
-def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | None = None) -> subprocess.Popen[bytes]:
+def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | None] | None = None) -> subprocess.Popen[bytes]:
     """Start `keelfs ARGUMENTS` in its own session; returns when it is ready. Raises ClientError with its reason.
 
-    `env`: variables to set in addition to this process's environment.
+    `env`: variables to set in addition to this process's environment; None unsets one.
     """
     read_end, write_end = os.pipe()
     try:
@@ -86,7 +86,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | N
             stderr=output,
             pass_fds=[write_end],
             start_new_session=True,
-            env={**os.environ, **(env or {})},
+            env={name: value for name, value in {**os.environ, **(env or {})}.items() if value is not None},
         )
     finally:
         os.close(write_end)
@@ -101,7 +101,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str] | N
     raise ClientError(reason, exit_code=code or ExitCode.FAILURE)
 
 
-def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, str] | None = None) -> int:
+def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, str | None] | None = None) -> int:
     """Start the same command without its background flag; returns the process ID."""
     try:
         log.parent.mkdir(parents=True, exist_ok=True)

@@ -162,10 +162,12 @@ def override(values: Mapping[str, Any]) -> None:
     settings.cache_clear()
 
 
-def overriding_options() -> list[str]:
-    """The same options, for the command line of a child. A token is not among them: see `token_environment`."""
-    given = {f"--{name.replace('_', '-')}": value for name, value in _overrides.items() if value and name != "token"}
-    return [option if value is True else f"{option}={value}" for option, value in given.items()]
+def overriding_environment() -> dict[str, str | None]:
+    """The same options as variables for a child that runs another command; None unsets one. They stay off its command line,
+    which other users can read: a key command may contain a password."""
+    variables: dict[str, str | None] = {f"KEELFS_{name.upper()}": str(value) for name, value in _overrides.items()}
+    outranked = {"key_file": KEY_VARIABLE, "token_file": TOKEN_VARIABLE}
+    return variables | {variable: None for name, variable in outranked.items() if name in _overrides}
 
 
 def token_environment() -> dict[str, str]:

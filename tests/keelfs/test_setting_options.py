@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from keelfs.cli.credentials import KeyOptions, TlsOptions
-from keelfs.config.settings import override, overriding_options, settings, token_environment
+from keelfs.config.settings import override, overriding_environment, settings, token_environment
 
 
 @pytest.fixture(autouse=True)
@@ -24,11 +24,25 @@ def test_options_count_more_than_the_environment(monkeypatch: pytest.MonkeyPatch
     before = dict(os.environ)
     override(TlsOptions(tls_ca="/ca.crt", insecure=True).overrides() | KeyOptions(key_command="print-key").overrides())
     assert (settings().tls_ca, str(settings().key_source())) == ("/ca.crt", "the output of the key command")
-    assert overriding_options() == ["--tls-ca=/ca.crt", "--insecure", "--key-command=print-key"]
     assert dict(os.environ) == before
 
 
 def test_a_token_reaches_a_child_only_through_its_environment() -> None:
     override({"token": "secret"})
     assert settings().has_token()
-    assert (overriding_options(), token_environment()) == ([], {"KEELFS_TOKEN": "secret"})
+    assert token_environment() == {"KEELFS_TOKEN": "secret"}
+
+
+def test_a_key_command_reaches_a_child_through_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("KEELFS_KEY", "KEELFS_KEY_FILE"):
+        monkeypatch.setenv(name, "/of-the-environment")
+    monkeypatch.setattr("keelfs.config.settings.forbid_core_dumps", lambda: None)
+    override(TlsOptions(tls_ca="/ca.crt", insecure=True).overrides() | KeyOptions(key_command="print-key").overrides())
+    for name, value in overriding_environment().items():
+        if value is None:
+            monkeypatch.delenv(name)
+        else:
+            monkeypatch.setenv(name, value)
+    override({})  # as in the child
+    child = settings()
+    assert (child.tls_ca, child.insecure, str(child.key_source())) == ("/ca.crt", True, "the output of the key command")

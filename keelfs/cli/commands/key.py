@@ -19,7 +19,7 @@ from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.cli.commands.volume import UrlArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.runtime_dir import runtime_dir
-from keelfs.config.settings import overriding_options, settings
+from keelfs.config.settings import overriding_environment, settings
 from keelfs.objects.cipher import new_key
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource, key_id
@@ -98,7 +98,7 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
     rewrite = ["compact", str(VolumeUrl(VolumeUrl.parse(url).addresses, name, b"")), "--reencrypt"]
     if reencrypt:
         log = runtime_dir() / f"reencrypt-{name}.log"
-        pid = start_in_background([*rewrite, *overriding_options(), *(["--admin", admin_at] if admin_at else [])], log)
+        pid = start_in_background([*rewrite, *(["--admin", admin_at] if admin_at else [])], log, overriding_environment())
         say(f"process {pid} rewrites the data (log {log}); to see what is left: {command(*rewrite, '--dry-run')}")
     elif enables:
         say(f"existing data stays plain; to encrypt it, run this with the key: {command(*rewrite)}")
