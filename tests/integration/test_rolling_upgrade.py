@@ -36,7 +36,7 @@ def last_release(directory: Path) -> Path:
         pytest.fail(f"this checkout lacks the last release, {commit} ({why}); get the whole history: git fetch --unshallow")
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    asked = [sys.executable, "-c", "import metaserver; print(metaserver.__file__)"]
+    asked = [sys.executable, "-c", "import keelfs.metaserver as server; print(server.__file__)"]
     assert subprocess.check_output(asked, env=os.environ | running(directory), text=True).startswith(str(directory))
     return directory
 
