@@ -9,7 +9,7 @@ VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
 # The tests of `make check`, and the files among them that are left out.
 FAST := base core contracts data fuseclient kernel metaserver raft warmup test_tidy.py test_docs_architecture.py
-SLOW := metaserver/test_mirror* metaserver/test_relay.py *real_cluster.py *real_server.py
+SLOW := metaserver/test_mirror* metaserver/test_relay.py *real_cluster.py *real_server.py *two_mounts.py *depth_and_links.py *restore_drill.py
 COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml
 PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 

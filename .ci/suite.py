@@ -77,7 +77,8 @@ def sweep(folder: Path, reason: str) -> None:
 
 def main(arguments: list[str]) -> int:
     os.chdir(ROOT)
-    isolate()
+    if os.geteuid() == 0:  # nobody else runs tests that mount
+        isolate()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="k-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
