@@ -171,6 +171,7 @@ async def test_symlink_targets_are_asked_once(fs: FileSystem, meta: LocalMeta) -
     assert at_once(fs.names.readlink(other.ino)) == b"c"
 
 
+@pytest.mark.usefixtures("privileges")
 async def test_create_that_finds_a_file_checks_its_permissions_and_truncates(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"theirs"])
     ino = meta.path(b"theirs").ino

@@ -92,7 +92,7 @@ class Walk:
             case "full":
                 lab.disk.plan(rng.randrange(1, 4), Fault.NO_SPACE)
             case "image":
-                self.full_scan()
+                self.image()
             case _:
                 lab.receive(other, TimeoutNow(node.term))
         if rng.random() < 0.7:
