@@ -1,4 +1,4 @@
-"""The `keelfs` command and the Python API of KeelFS."""
+"""KeelFS: the Python API, and the root of all packages. docs/ARCHITECTURE.md shows their layers."""
 
 import atexit
 import importlib

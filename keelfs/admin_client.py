@@ -1,4 +1,4 @@
-"""Client for a cluster's Admin and Changelog services, for commands. Blocking; errors are raised as ClientError.
+"""Client for the services of a cluster's admin port, for commands. Blocking; errors are raised as ClientError.
 
 - Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
   election takes a second or two) the call is repeated, for up to ELECTION_S.

@@ -1,1 +1,1 @@
-"""Wire formats: the .proto files, the code generated from them (checked in), and the fixed attribute layout."""
+"""Wire formats: the .proto files, their generated code (`make protos`), and the encodings and limits that both ends share."""

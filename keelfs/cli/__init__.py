@@ -1,4 +1,10 @@
-"""The `keelfs` command."""
+"""The `keelfs` command. A new command needs:
+
+1. a function in commands/, whose docstring is its help;
+2. a row of SECTIONS in command_table.py;
+3. a run of `python -m tests.command_reference`, which writes docs/reference/commands.md;
+4. with `--json`, a section in docs/reference/json.md.
+"""
 
 import os
 

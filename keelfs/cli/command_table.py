@@ -1,4 +1,4 @@
-"""Every command of `keelfs`, in the order of `--help`. A new command is one row here, and one function in commands/.
+"""Every command of `keelfs`, in the order of `--help`. __init__.py lists what a new command needs.
 
 The table names the functions instead of importing them: imports take most of a short command's time.
 """

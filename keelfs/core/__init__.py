@@ -3,7 +3,7 @@
 Standard library only; no clock, randomness, environment, I/O or unordered set. Each row imports only from the rows below:
 
     machine, repair/, reads, footprint     apply an entry; plan a repair; answer queries; tell what a request touches
-    ops/                                   one operation per file. A new operation goes here, and into machine.py's table
+    ops/                                   the operations (docs/ARCHITECTURE.md, "Adding an operation")
     invariants/                            what a sound state looks like
     cluster/                               mirrors, forks and the format of the state
     volumes, quarantine, session_closing   rules for whole volumes and sessions

@@ -1,1 +1,1 @@
-"""Metrics in the Prometheus format (docs/reference/metrics.md). Imported only with `--metrics`."""
+"""Prometheus metrics (docs/reference/metrics.md) and traces. Imported only with `--metrics` or `--trace-slow`."""

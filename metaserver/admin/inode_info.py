@@ -99,7 +99,7 @@ def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:
 
 
 def object_keys(volume: str, extent: Extent, block: int) -> list[str]:
-    """The objects that hold an extent's bytes (ARCHITECTURE.md, Object data)."""
+    """The objects that hold an extent's bytes (ARCHITECTURE.md, File data)."""
     number = extent.slice
     prefix = f"{volume}/chunks/{number // 1_000_000}/{number // 1000}/{number}"
     first, last = extent.off // block, (extent.off + extent.length - 1) // block

@@ -2,7 +2,7 @@
 
 pairs         keys and values
 overlay       one layer of changes in memory
-lmdb_store    the durable bottom layer; with data_file, incoming and lmdb_errors all that knows lmdb
+lmdb_store    the durable bottom layer; only it, data_file, dense_writer, incoming and lmdb_errors import lmdb
 layered       the layers as one map: what `apply` and the queries work on
 checkpointer  when layers go down, and what the server must know about that
 view          the state as of one index, while it goes on changing

@@ -1,1 +1,1 @@
-"""Mounts on this machine: fstab, records, unmounting."""
+"""What commands do to the mounts on this machine: hold, upgrade, profile, warm up and unmount them."""

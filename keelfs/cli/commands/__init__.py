@@ -1,1 +1,4 @@
-"""One file per group of commands: arguments to validated configuration, and answers to text. No logic."""
+"""The commands: they parse arguments, call keelfs/admin or AdminClient, and print the answer.
+
+../command_table.py says which file has which command.
+"""

@@ -1,4 +1,4 @@
-"""`keelfs format` and `keelfs volume list|show|set|destroy`."""
+"""`keelfs format` and `keelfs volume list|show|set|destroy|release|claim`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Deletes the objects of unreferenced slices: claims slices from the queue, deletes their objects, and reports them as deleted.
 
-The metadata service owns the queue (ARCHITECTURE.md, Object data). A claim expires after a minute. A slice is reported only
+The metadata service owns the queue (ARCHITECTURE.md, File data). A claim expires after a minute. A slice is reported only
 after the store has confirmed that all of its objects are gone. After any error it stays in the queue and is retried later. It
 is harmless if two clients delete the same slice, because numbers are never reused.
 

@@ -1,1 +1,1 @@
-"""The operations, one per file: `apply(txn, ctx, op) -> Result`, dispatched by machine.py. Each checks first, then writes."""
+"""The operations: functions `(txn, ctx, op) -> Result`, listed in OPS of machine.py. Each checks first, then writes."""
