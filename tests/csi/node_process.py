@@ -20,6 +20,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final, cast
 
+from keelfs.base.log import configure_logs
 from keelfs.csi.api import ApiError
 from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.daemon import running
@@ -113,4 +114,5 @@ async def main(directory: Path, times: Times) -> None:
 
 
 if __name__ == "__main__":
+    configure_logs("info", "console", None)
     asyncio.run(main(Path(sys.argv[1]), dataclasses.replace(_TIMES, **json.loads(sys.argv[2]))))
