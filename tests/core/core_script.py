@@ -19,7 +19,7 @@ from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.entry import ROOT, Cred, Item, Result, SetAttrValid
 from keelfs.core.errors import FsError
-from keelfs.core.model import Inode, Limits
+from keelfs.core.model import Ino, Inode, Limits
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import DEFAULT_ID
 from tests import acl_text
@@ -57,23 +57,29 @@ class Script:
         self.item: tuple[int, int] | None = None
 
     def run(self, line: str) -> str:
+        """The answer to a command, and after `!!` each invariant that is broken."""
+        answer = self.run_unchecked(line)
+        return answer + "".join(f" !! {one}" for one in invariants.check(self.world.txn))
+
+    def run_unchecked(self, line: str) -> str:
         verb, *words = line.split()
         method: Callable[..., str] = getattr(self, "do_" + verb.replace("-", "_"))
         try:
-            answer = method(*words)
+            return method(*words)
         except FsError as refusal:
-            answer = errno.errorcode[refusal.errno]
-        broken = invariants.check(self.world.txn)
-        return answer + "".join(f" !! {one}" for one in broken)
+            return errno.errorcode[refusal.errno]
 
     # --- finding ------------------------------------------------------------------------------------------------------
 
-    def ino(self, path: str) -> int:
+    def ino(self, path: str) -> Ino:
         if path.startswith("#"):
-            return int(path[1:])
+            return Ino(int(path[1:]))
         return reads.resolve(self.world.txn, self.world.root, expand(path)).ino
 
-    def place(self, path: str) -> tuple[int, bytes]:
+    def inode(self, path: str) -> Inode:
+        return reads.getattr(self.world.txn, self.ino(path))
+
+    def place(self, path: str) -> tuple[Ino, bytes]:
         """Directory and name; the directory may be `#7`, and what is behind its last slash is the name."""
         parent, _, name = path.rpartition("/")
         return self.ino(parent or "/"), expand(name or '""')
@@ -414,3 +420,13 @@ class Script:
     def do_volumes(self) -> str:
         found = reads.volumes(self.world.txn)
         return " ".join(f"{one.id}:{one.name}{'!' if one.destroyed else ''}" for one in found) or "none"
+
+
+def after(commands: str, settings_json: str = "{}") -> Script:
+    """A script that has run these commands, separated by semicolons. Each must succeed."""
+    script = Script(settings_json)
+    for command in commands.split(";"):
+        answer = script.run_unchecked(command)
+        assert answer.startswith("ok"), (command, answer)
+    assert invariants.check(script.world.txn) == []
+    return script

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import hashlib
+import struct
 
 import pytest
 from core_world import World
@@ -11,8 +13,9 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads
-from keelfs.core.data import extents
+from keelfs.core.data import digests, extents
 from keelfs.core.entry import ROOT
+from keelfs.core.inode.inode_flags import IMMUTABLE
 from keelfs.core.model import CHUNK_BYTES, Extent
 from keelfs.core.ops.compact_chunk import EXTENTS_MAX, digest
 from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
@@ -120,3 +123,36 @@ def test_one_op_is_bounded() -> None:
         assert not file.world.do(e.CommitSlices(file.ino, tuple(part), 0, False)).errno
     assert file.compact((100, EXTENTS_MAX + 1)) == errno.E2BIG
     assert file.compact((100, EXTENTS_MAX)) == 0
+
+
+def test_ranges_follow_each_other_in_the_new_slice_which_keeps_its_digests() -> None:
+    file = File()
+    op = e.CompactChunk(file.ino, 0, file.new, ((0, 10), (10, 10), (40, 5)), digest(file.row), bytes(32))
+    assert file.world.do(op).errno == 0
+    assert file.row[-1] == Extent(40, 5, file.new, 20, 25, False)
+    assert digests.of_slice(file.world.txn, file.new) == bytes(32)
+
+
+def test_filling_holes_counts_as_a_write() -> None:
+    file = File()
+    world = file.world
+    world.inode_of(e.SetAttr(file.ino, e.SetAttrValid.MODE, 0o4755, 0, 0, 0, 0, 0, 0, ROOT))
+    result = world.do(e.CompactChunk(file.ino, 0, file.new, ((0, 45),), digest(file.row), fills=True))
+    inode = reads.getattr(world.txn, file.ino)
+    assert result == e.Result(inode=inode, count=3)
+    assert (inode.size, inode.allocated, inode.mode & 0o7777, inode.mtime_ns) == (45, 45, 0o755, world.now_ns)
+    assert invariants.check(world.txn) == []
+
+
+def test_holes_are_not_filled_beyond_the_end_or_in_an_immutable_file() -> None:
+    file = File()
+    world = file.world
+    world.inode_of(e.Fallocate(file.ino, KEEP_SIZE, 45, 5))
+    assert world.do(e.CompactChunk(file.ino, 0, file.new, ((0, 50),), digest(file.row), fills=True)).errno == errno.EINVAL
+    world.inode_of(e.SetFlags(file.ino, IMMUTABLE, ROOT))
+    assert world.do(e.CompactChunk(file.ino, 0, file.new, ((0, 45),), digest(file.row[:4]), fills=True)).errno == errno.EPERM
+
+
+def test_the_digest_is_sha_256_of_the_records() -> None:
+    """Clients compute it too, from the description in protos/meta.proto."""
+    assert digest([Extent(1, 2, 3, 4, 6, False)]) == hashlib.sha256(struct.pack(">IIQII", 1, 2, 3, 4, 6)).digest()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import struct
 
 import pytest
@@ -11,16 +12,30 @@ from dump_and_load import check_reload
 
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
-from keelfs.core.data import extents
-from keelfs.core.model import ORIGIN_SHIFT, Limits
+from keelfs.core.data import digests, extents
+from keelfs.core.loaded import LoadedChunk, LoadedNode
+from keelfs.core.model import (
+    CHUNK_BYTES,
+    FILE_SIZE_MAX,
+    ORIGIN_SHIFT,
+    ORIGINS_MAX,
+    SYMLINK_MAX,
+    XATTR_VALUE_MAX,
+    ZEROS,
+    Inode,
+    Limits,
+)
+from keelfs.core.ops import begin_load, load_nodes
 from keelfs.core.tree import trash
 from keelfs.metaserver.replica import log_format
 from keelfs.protos.dump_pb2 import Batch, Chunk, Inline, Node, Owner, Xattr
 from keelfs.protos.dump_pb2 import Limits as DumpLimits
+from tests import acl_text
 
 ROOT = Node(mode=0o40755)
 DIR = Node(name=b"d", mode=0o40755)
 INLINE = 1 << 31
+ACL = acl_text.to_bytes("u::rw-,u:7:r--,g::r--,m::r--,o::r--")
 
 
 def extent(pos: int = 0, length: int = 5, number: int = 7, off: int = 0, size: int = 5) -> bytes:
@@ -84,6 +99,18 @@ BAD = {
     "an attribute twice": [ROOT, file(xattrs=[Xattr(name=b"user.a"), Xattr(name=b"user.a")])],
     "an attribute without a namespace": [ROOT, file(xattrs=[Xattr(name=b"a")])],
     "an ACL that is none": [ROOT, file(acl=b"x")],
+    "more of a FIFO": [ROOT, Node(name=b"p", mode=0o10644), Node(more=1)],
+    "more of a file after its second name": [ROOT, file(), Node(name=b"x", link=1), Node(more=1)],
+    "another name of the next node": [ROOT, Node(name=b"x", link=1)],
+    "a file that is too large": [ROOT, file(size=FILE_SIZE_MAX + 1)],
+    "an extent beyond the end of a later chunk": [ROOT, file(size=CHUNK_BYTES + 4, chunks=[Chunk(index=1, extents=extent())])],
+    "zeros with a size": [ROOT, file(chunks=[Chunk(extents=extent(number=ZEROS))])],
+    "zeros beyond their chunk": [ROOT, file(chunks=[Chunk(extents=extent(pos=CHUNK_BYTES - 1, number=ZEROS, size=0))])],
+    "a run that is no whole chunk": [ROOT, file(chunks=[Chunk(index=5, extents=extent(number=ZEROS, off=1, size=0))])],
+    "an ACL as an attribute": [ROOT, file(xattrs=[Xattr(name=acl_text.ACCESS.encode(), value=ACL)])],
+    "an ACL that contradicts the mode": [ROOT, Node(name=b"f", mode=0o100600, acl=ACL)],
+    "an ACL of a symbolic link": [ROOT, Node(name=b"l", mode=0o120644, target=b"f", acl=ACL)],
+    "a default ACL of a FIFO": [ROOT, Node(name=b"p", mode=0o10644, default_acl=ACL)],
     "limits that cannot be": [ROOT, Node(name=b"d", mode=0o40755, limits=DumpLimits(bytes=1, soft_bytes=2))],
 }
 
@@ -92,7 +119,7 @@ BAD = {
 def test_a_dump_is_refused_with(what: str) -> None:
     world, volume = begun()
     refused = put(world, volume, 0, *BAD[what])
-    assert refused.errno, refused
+    assert refused.errno in errno.errorcode, refused
     assert invariants.check(world.txn) == []
     assert put(world, volume, 0, ROOT, file()).count == 1  # as if it had never come
 
@@ -194,3 +221,112 @@ def test_times_that_nanoseconds_cannot_hold_come_along() -> None:
         changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0)))
         assert (changed.atime_ns, changed.mtime_ns) == (far_ns, -far_ns)
     check_reload(world.txn)
+
+
+def origins(*numbers: int) -> tuple[e.LoadOrigin, ...]:
+    return tuple([e.LoadOrigin(number, f"p{number}", False, 99, "f00d") for number in numbers])
+
+
+@pytest.mark.parametrize(
+    ("dump", "nodes_max", "numbers"),
+    [
+        ("", 1, ()),
+        ("d" * 65, 1, ()),
+        ("\xe9", 1, ()),
+        ("d", 0, ()),
+        ("d", begin_load.NODES_MAX + 1, ()),
+        ("d", 1, (3, 3)),
+        ("d", 1, (ORIGINS_MAX + 1,)),
+        ("d", 1, range(begin_load.VOLUME_ORIGINS_MAX + 1)),
+    ],
+)
+def test_a_load_does_not_begin_with_an_invalid_header(dump: str, nodes_max: int, numbers: tuple[int, ...]) -> None:
+    assert World().serve(e.BeginLoad("new", "{}", dump, nodes_max, origins(*numbers))).errno == errno.EINVAL
+
+
+def test_each_origin_of_a_dump_gets_a_number_of_its_own_while_there_are_any() -> None:
+    world = World()
+    volume = world.serve(e.BeginLoad("new", "{}", "d", 2, origins(0, 5))).first
+    stored = json.loads(reads.volume_by_name(world.txn, "new").settings_json)["origins"]
+    assert {number: one["prefix"] for number, one in stored.items()} == {"1": "p0", "2": "p5"}
+    put(world, volume, 0, ROOT, file(chunks=[Chunk(extents=extent(number=5 << ORIGIN_SHIFT | 1))]))
+    assert reads.read_slices(world.txn, loaded(world, b"f").ino, 0, 1).chunks[0][0].slice == 2 << ORIGIN_SHIFT | 1
+    world.txn.put(keys.NEXT_ORIGIN, codec.encode_counter(ORIGINS_MAX - 1))
+    assert world.serve(e.BeginLoad("last", "{}", "d", 1, origins(0, 1))).errno == errno.ENOSPC
+    assert world.serve(e.BeginLoad("last", "{}", "d", 1, origins(0))).errno == 0
+
+
+def loaded(world: World, path: bytes) -> Inode:
+    assert invariants.check(world.txn) == []
+    return reads.resolve(world.txn, reads.volume_by_name(world.txn, "new").root, path)
+
+
+def test_a_file_may_continue_in_the_next_batch() -> None:
+    world, volume = begun()
+    put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
+    more = Node(more=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
+    assert put(world, volume, 1, more).count == 2
+    assert loaded(world, b"f").allocated == 9005
+    assert put(world, volume, 2, more).errno == errno.EINVAL
+
+
+def test_devices_owners_and_further_names_are_loaded() -> None:
+    world, volume = begun()
+    nodes = [Node(name=b"c", mode=0o20600, rdev=259, uid=7), Node(name=b"p", mode=0o10600, rdev=259, uid=8)]
+    nodes += [Node(name=name, mode=0o40755, uid=uid) for name, uid in ((b"d", 7), (b"e", 8))]
+    nodes += [Node(name=b"c", parent=parent, link=1) for parent in (3, 4)]
+    assert put(world, volume, 0, Node(mode=0o40755, uid=9), *nodes).count == 1
+    assert (loaded(world, b"e/c").rdev, loaded(world, b"p").rdev) == (259, 0)
+
+
+def test_the_digests_of_slices_are_loaded() -> None:
+    world, volume = begun()
+    chunk = LoadedChunk(0, extent(), (), ((7, bytes(32)),))
+    nodes = (LoadedNode(0, b"", 0o40755, *[0] * 7), LoadedNode(0, b"f", 0o100644, 0, 0, 5, 0, 0, 0, 0, (chunk,)))
+    assert world.serve(e.LoadNodes(volume, 0, b"", nodes)).count == 1
+    assert digests.of_slice(world.txn, 1 << ORIGIN_SHIFT | 7) == bytes(32)
+
+
+@pytest.mark.parametrize("first_batch", [0, 3])
+def test_the_depth_of_a_dump_is_bounded_across_batches(first_batch: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(load_nodes, "_DEPTH_MAX", 4)
+    world, volume = begun()
+    levels = [Node(name=b"d", mode=0o40755, parent=parent) for parent in range(5)]
+    assert put(world, volume, 0, ROOT, *levels[:first_batch]).count == 1
+    assert put(world, volume, 1, *levels[first_batch:]).errno == errno.ENAMETOOLONG
+    assert put(world, volume, 1, *levels[first_batch:4]).count == 2
+
+
+def test_a_loaded_directory_has_a_limit_of_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(load_nodes, "LINK_MAX", 3)
+    world, volume = begun()
+    assert put(world, volume, 0, ROOT, DIR, Node(name=b"e", mode=0o40755)).errno == errno.EMLINK
+    assert put(world, volume, 0, ROOT, DIR).count == 1
+
+
+@pytest.mark.parametrize(("name", "days"), [(b"f", 3), (b".trash", 0)])
+def test_a_loaded_volume_gets_a_trash_unless_the_name_is_taken(name: bytes, days: int) -> None:
+    world = World()
+    volume = world.serve(e.BeginLoad("new", '{"trash_days":3}', "d", 2, ())).first
+    put(world, volume, 0, ROOT, file(name))
+    assert world.serve(e.FinishLoad(volume, 1, 2)).inode == loaded(world, b"")
+    assert loaded(world, b".trash").is_dir == bool(days)
+    assert json.loads(reads.volume(world.txn, volume).settings_json)["trash_days"] == days
+
+
+def test_an_inline_slice_that_two_files_share_comes_once() -> None:
+    world, volume = begun()
+    row = extent(size=5 | INLINE)
+    first = file(chunks=[Chunk(extents=row)], inline=[Inline(slice=7, data=b"12345")])
+    assert put(world, volume, 0, ROOT, first, file(b"g", chunks=[Chunk(extents=row, again=[7])])).count == 1
+    assert loaded(world, b"g").allocated == 5
+
+
+def test_values_at_their_limits_are_loaded() -> None:
+    world, volume = begun()
+    whole = Chunk(extents=extent(length=CHUNK_BYTES, number=1, size=CHUNK_BYTES))
+    chunks = [whole, Chunk(index=1, extents=extent(length=1)), run(2, 0)]
+    nodes = [file(size=FILE_SIZE_MAX, chunks=chunks, xattrs=[Xattr(name=b"user.a", value=bytes(XATTR_VALUE_MAX))])]
+    nodes += [Node(name=b"%d" % size, mode=0o120777, target=b"x" * size) for size in (1, SYMLINK_MAX)]
+    assert put(world, volume, 0, ROOT, *nodes).count == 1
+    assert loaded(world, b"f").allocated == 2 * CHUNK_BYTES + 64  # the least that an extent is charged (I10)

@@ -176,6 +176,30 @@ def test_what_is_no_lock_is_refused(op: e.SetLock) -> None:
     assert room.do(e.SetLock(room.file, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0, wait=True)).errno == errno.EINVAL
 
 
+@pytest.mark.parametrize(
+    ("owner", "pid", "number"),
+    [(0, 0, 0), (2**64 - 1, 2**32 - 1, 0), (2**64, 0, errno.EINVAL), (0, 2**32, errno.EINVAL)],
+)
+def test_an_owner_has_64_bits_and_a_process_32(owner: int, pid: int, number: int) -> None:
+    room = Room()
+    assert room.lock(room.session, owner, F_RDLCK, 0, 0, pid=pid)[1].errno == number
+
+
+def test_a_lock_returns_the_inode_and_a_downgrade_the_requests_that_it_lets_in() -> None:
+    room = Room()
+    inode = reads.getattr(room.txn, room.file)
+    assert room.lock(room.session, 1)[1] == Result(inode=inode)
+    seq, _ = room.lock(room.session, 2, F_RDLCK, wait=True)
+    assert room.lock(room.session, 1, F_RDLCK)[1] == Result(inode=inode, granted=((room.session, seq),))
+    assert room.lock(room.session, 1, F_UNLCK)[1] == Result()
+
+
+def test_a_flock_covers_the_whole_file_whatever_range_it_names() -> None:
+    room = Room()
+    room.lock(room.session, 1, F_WRLCK, 5, 6, kind=LOCK_FLOCK)
+    assert [(one.first, one.last) for one in lock_table.load(room.txn, room.file, LOCK_FLOCK).held] == [(0, LAST)]
+
+
 def test_who_waits_is_granted_in_the_order_of_arrival() -> None:
     room = Room()
     second = room.open_session()

@@ -11,7 +11,7 @@ from core_world import World
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads
-from keelfs.core.data import extents
+from keelfs.core.data import digests, extents
 from keelfs.core.data.slices import further_owners
 from keelfs.core.entry import ROOT
 from keelfs.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
@@ -221,3 +221,32 @@ def test_a_repair_does_not_spread_one_wrong_size_over_a_pack(s: Scene, size: int
     for op in steps(plan(s.world.txn).changes):
         s.world.serve(op)
     assert dict(s.world.txn.scan(keys.CHUNK)) == right
+
+
+def test_a_repack_skips_a_file_that_is_gone_and_keeps_the_digests(s: Scene) -> None:
+    s.fill()
+    new = s.number()
+    op = e.Repack(new, 300, (e.CopiedRange(s.pack, 0, 300, 0),), ((Ino(999), 0), (s.a, 0), (s.b, 0), (s.c, 0)), bytes(32))
+    assert s.world.do(op).count == 3
+    assert (digests.of_slice(s.world.txn, new), s.queued()) == (bytes(32), [s.pack])
+    assert s.world.do(op).errno == errno.EINVAL, "the new slice is in use"
+
+
+def test_a_repack_of_several_chunks_is_bounded_by_their_extents(s: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    s.fill()
+
+    def repacked(limit: int, *files: Ino) -> int:
+        monkeypatch.setattr("keelfs.core.ops.repack.EXTENTS_MAX", limit)
+        chunks = tuple([(ino, 0) for ino in files])
+        return s.world.do(e.Repack(s.number(), 300, (e.CopiedRange(s.pack, 0, 300, 0),), chunks)).errno
+
+    assert (repacked(1, s.a, s.b), repacked(2, s.a, s.b), repacked(0, s.c)) == (errno.E2BIG, 0, 0)
+
+
+def test_a_repack_of_inline_slices_lowers_the_charge(s: Scene) -> None:
+    slices = [s.inline(at, 4096) for at in range(8)]  # each keeps 4,096 bytes in the state, of which few are visible
+    assert s.commit(s.a, *slices) == 0
+    before = reads.getattr(s.world.txn, s.a)
+    copies = tuple([e.CopiedRange(one.slice, 0, 4096, 4096 * at) for at, one in enumerate(slices)])
+    assert s.world.do(e.Repack(s.number(), 8 * 4096, copies, ((s.a, 0),))).count == 1
+    assert reads.getattr(s.world.txn, s.a).allocated == before.size < before.allocated
