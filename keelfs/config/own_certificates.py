@@ -56,13 +56,15 @@ def authority() -> Path:
     return _home() / "certs"
 
 
-def of_node(name: str) -> TlsFiles:
+def of_node(name: str, cluster: Iterable[str] = ()) -> TlsFiles:
     """The certificate files for a node called `name` on this machine. Missing files are created, and those that expire within
-    90 days replaced. Raises ClientError."""
+    90 days replaced. `cluster`: the addresses of the servers that the node joins or mirrors, if any. Raises ClientError."""
     from keelfs.tls.certificates import CertificateError, make_missing
     from keelfs.tls.contexts import TlsFiles
 
-    directory = authority()
+    # A cluster of `keelfs up` has an authority of its own, and trusts no other.
+    known = remembered(cluster)
+    directory = known.ca.parent if known is not None and os.path.exists(known.ca.with_name("ca.key")) else authority()
     try:
         with _locked():
             make_missing(directory, CLIENT, [name], _HOSTS)
@@ -86,6 +88,17 @@ def _renew_expiring(path: Path) -> None:
 def own_note() -> Note:
     """The client credentials for servers whose certificates `of_node` created."""
     return Note(*(str(authority() / name) for name in ("ca.crt", f"{CLIENT}.crt", f"{CLIENT}.key")))
+
+
+def note_for(ca: str) -> Note | None:
+    """The client credentials for servers of the authority with this certificate file; None if this user has none."""
+    if Path(ca).parent == authority():
+        return own_note()
+    with contextlib.suppress(OSError):
+        for path in (_home() / "servers").iterdir():
+            if (note := _read(path)) is not None and note.tls_ca == ca:
+                return note
+    return None
 
 
 def remember(addresses: Iterable[str], note: Note) -> None:

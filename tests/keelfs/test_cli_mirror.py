@@ -107,3 +107,14 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     assert (sites.mountpoint / "kept").read_text() == "kept"
     (sites.mountpoint / "written").write_text("again")
     sites.ok("umount", sites.mountpoint)
+
+
+def test_a_mirror_and_a_new_node_of_a_cluster_of_up_get_certificates_that_it_trusts(sites: Sites) -> None:
+    url = sites.up(3)
+    sites.ok("mirror", "create", "--source", url, "--data", sites.home / "new", "--name", "m", "--listen", sites.new)
+    sites.ok("cluster", "add", url, "--data", sites.home / "old", "--name", "n4", "--listen", sites.old)
+    sites.env["KEELFS_CONFIG"] = ""  # the commands must find the mirror's credentials by its address
+    sites.serve("new")
+    sites.serve("old")
+    sites.await_mirror(sites.new)
+    wait_for(lambda: sites.run("cluster", "promote", "n4", url).returncode == 0, "n4 to catch up")

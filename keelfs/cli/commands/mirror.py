@@ -22,6 +22,7 @@ from keelfs.cli.commands import watch
 from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.settings import settings
+from keelfs.config.target import server_admin_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,11 +55,11 @@ ReportOption = Annotated[
 ]
 
 
-def _settings_of(data: Path, at: NodeAddresses, access: NodeAccess) -> NodeSettings:
+def _settings_of(data: Path, at: NodeAddresses, access: NodeAccess, source: tuple[str, ...] = ()) -> NodeSettings:
     """The settings that were given, or else those in the directory. Raises ClientError."""
     from keelfs.admin.node import node_settings
 
-    known = settings_given(at, access) if at.name or at.client else node_settings.read(data)
+    known = settings_given(at, access, source) if at.name or at.client else node_settings.read(data)
     if known is None:
         raise ClientError(f"{data} has no node.json; give --name and --listen", exit_code=ExitCode.USAGE)
     return known
@@ -95,7 +96,7 @@ def create(
 
     if not replace and not (at.name and at.client and (source or source_admin)):
         raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
-    made = _settings_of(data, at, access)
+    made = _settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
     from_there = source_admin or ("" if source else _source_of(data))
     with asked_as(made, source, from_there) as client, byte_progress("copying") as advance:
         own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None

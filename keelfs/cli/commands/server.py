@@ -171,8 +171,8 @@ def _with_own_certificates(config: ServerConfig) -> ServerConfig:
 def _tell_clients(config: ServerConfig, addresses: Addresses) -> None:
     """Save which certificate later commands of this user need for this server."""
     served = (addresses.listen, addresses.admin)
-    if config.tls is not None and Path(config.tls.ca).parent == own_certificates.authority():
-        own_certificates.remember(served, own_certificates.own_note())
+    if config.tls is not None and (note := own_certificates.note_for(config.tls.ca)) is not None:
+        own_certificates.remember(served, note)
     else:
         own_certificates.forget(served, but=config.tls.ca if config.tls is not None else "")
 

@@ -12,6 +12,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
+from keelfs.config.target import server_admin_addresses
 
 
 def init(data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess]) -> None:
@@ -38,7 +39,7 @@ def add(
     from keelfs.admin.node import joining
 
     timeout_s = parse_duration(timeout)
-    made = settings_given(at, access)
+    made = settings_given(at, access, server_admin_addresses(server, server_admin))
     with asked_as(made, server, server_admin) as client:
         joining.add(client, data, made)
         say(f"node {at.name} is a learner of the cluster; start it with: {command('server', '--data', data)}")

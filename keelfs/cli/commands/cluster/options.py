@@ -87,8 +87,9 @@ def _beside_node(made: NodeSettings) -> ClientTlsFiles | None:
     return ClientTlsFiles(Path(made.tls_ca), cert, key)
 
 
-def settings_given(at: NodeAddresses, access: NodeAccess) -> NodeSettings:
-    """A node's settings from the command line. Raises ClientError."""
+def settings_given(at: NodeAddresses, access: NodeAccess, cluster: tuple[str, ...] = ()) -> NodeSettings:
+    """A node's settings from the command line. `cluster`: the admin addresses of the servers that it joins or mirrors, if any.
+    Raises ClientError."""
     from keelfs.admin.node import node_settings
     from keelfs.config import own_certificates
 
@@ -105,7 +106,7 @@ def settings_given(at: NodeAddresses, access: NodeAccess) -> NodeSettings:
         _require_certificate(Path(made.tls_cert), at.name)
     addresses = (made.listen, made.admin, made.peer)
     if made.tls is None and not made.insecure and all(parse_address(one).is_loopback for one in addresses):
-        files = own_certificates.of_node(at.name)
+        files = own_certificates.of_node(at.name, cluster)
         made = replace(made, tls_ca=files.ca, tls_cert=files.cert, tls_key=files.key)
     return made
 
