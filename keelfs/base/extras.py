@@ -22,7 +22,7 @@ def missing(extra: str) -> ClientError:
     """The error that tells the user what to install. KeelFS is not on PyPI, so it names a clone."""
     return ClientError(
         f"{EXTRAS[extra][0]} needs the extra '{extra}'; in a clone of KeelFS, run: uv tool install '.[{extra}]' "
-        "(or the same with pipx or pip)",
+        "(or the same with pipx or pip). Name the extras that you already have too, or uv removes them",
         exit_code=ExitCode.USAGE,
     )
 

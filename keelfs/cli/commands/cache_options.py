@@ -20,7 +20,9 @@ class CacheOptions:
 
     heading: ClassVar[str] = "Block cache"
 
-    cache_dir: Annotated[str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs")] = ""
+    cache_dir: Annotated[
+        str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs for root, else ~/.cache/keelfs")
+    ] = ""
     cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = ""
     cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = ""
     group_weight: Annotated[
