@@ -124,6 +124,9 @@ def plan(directory: Path, count: int | None = None) -> LocalPlan:
         raise ClientError(f"{directory} holds {holds}; leave --nodes out, or use another directory", exit_code=ExitCode.USAGE)
     if found is not None:
         return found
+    if (directory / "state" / "keelfs.lock").exists():
+        advice = f"start it with: {command('server', '--data', directory)}"
+        raise ClientError(f"{directory} is the data directory of a server; {advice}", exit_code=ExitCode.USAGE)
     if count is not None and count > 1:
         return make_cluster(directory, count)
     address = f"127.0.0.1:{free_port_pair()}"

@@ -200,7 +200,14 @@ class Supervisor:
         except OSError as error:
             raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
         arguments = ["mount", self.plan.url, str(mountpoint)]
-        self._mount = spawn(arguments, self.plan.directory / "mount.log", None if self.plan.single else self.plan.client_env)
+        env = None if self.plan.single else self.plan.client_env
+
+        def start() -> None:
+            self._mount = spawn(arguments, self.plan.directory / "mount.log", env)
+
+        # A signal interrupts only the main thread. There it would leave a starting mount that `stop` does not know.
+        with ThreadPoolExecutor(1, "start") as pool:
+            pool.submit(start).result()
 
     # --- running
 
@@ -294,7 +301,12 @@ class Supervisor:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.stop()
+        # If a second `keelfs down` ended this process, it would then stop the servers under a mount that still stores data.
+        before = signal.signal(signal.SIGTERM, lambda *_: None)
+        try:
+            self.stop()
+        finally:
+            signal.signal(signal.SIGTERM, before)
 
 
 def _how(code: int) -> str:
