@@ -11,6 +11,8 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base.console import emit_fields, emit_json, size_text, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.changes import Change, Changes, Position, client_of, target_url
 from keelfs.cli.commands.shared_options import AdminOption
@@ -94,6 +96,8 @@ def watch(
     as_json: Annotated[bool, typer.Option("--json", help="Write one JSON object per change.")] = False,
 ) -> None:
     """Show who changes which path, as it happens or from the changelog. Ctrl-C ends it."""
+    if only_range and (after or history or everything):
+        raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
         with asked(target, admin_at) as client:
