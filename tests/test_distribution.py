@@ -66,6 +66,17 @@ def test_the_command_line_loads_without_extras(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_only_the_optional_features_import_their_extras(tmp_path: Path) -> None:
+    """Commands import most modules late, so `--help` does not reach them. deptry accepts an extra anywhere."""
+    optional = ("csi.", "dashboard.", "gateway.", "web_server", "metrics.tracing", "fuseclient.pyfuse3_driver")
+    files = sorted(name for name in files_below(ROOT / "keelfs") if name.endswith(".py") and not name.endswith("__main__.py"))
+    names = [name.removesuffix(".py").replace("/", ".") for name in files]
+    modules = [f"keelfs.{name}".removesuffix(".__init__") for name in names if not name.startswith(optional)]
+    program = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL})); list(map(__import__, sys.argv[1:]))"
+    done = subprocess.run([sys.executable, "-c", program, *modules], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.parametrize(
     ("extra", "words"),
     [
