@@ -198,7 +198,12 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
     assert [path for path in (home / "objects").rglob("*") if path.is_file()] == []
 
 
-def test_the_demonstration_runs_to_its_end(home: Path) -> None:
+def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("compileall", "keelfs"):
+        (home / f"{name}.py").write_text("raise SystemExit(f'KeelFS has imported {__file__}')")
+    monkeypatch.chdir(home)
     done = keelfs("demo", "--dir", home / "demo")
     assert "All files are unchanged." in done.stdout
     assert not os.path.ismount(home / "demo/mnt")

@@ -72,7 +72,7 @@ def _demonstrate(directory: Path) -> None:
         with step(f"compare the checksums of {count} files with the original"):
             compare(source, tree)
         with step("build on the mount: byte-compile every module"):
-            call([sys.executable, "-m", "compileall", "-q", str(tree)])
+            call([sys.executable, "-P", "-m", "compileall", "-q", str(tree)])
         with step("sqlite on the mount: 1,000 rows in WAL mode"):
             sqlite_rows(mountpoint / "demo.db")
         with step("unmount, stop the server, start both again"):
