@@ -44,9 +44,9 @@ def needs(*programs: str) -> pytest.MarkDecorator:
 
 @pytest.fixture(scope="module")
 def source_tree(scratch: Path) -> Path:
-    """700 files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
+    """2,000 files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
     tree = scratch / "source"
-    for number in range(700):
+    for number in range(2000):
         folder = tree / f"d{number % 25}" / f"e{number % 7}"
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f"file {number}"

@@ -62,7 +62,7 @@ def test_a_damaged_pack_is_read_once_and_names_all_its_files(home: Path) -> None
         cluster.start_mounted()
         contents = spilled(cluster, 10, 5000)
         cluster.keelfs("compact", cluster.url)
-        assert answer(cluster, "info", cluster.mountpoint / "d" / "0")["chunks"][0]["extents"][0]["owners"] == 10
+        assert answer(cluster, "file", "info", cluster.mountpoint / "d" / "0")["chunks"][0]["extents"][0]["owners"] == 10
         (pack,) = cluster.objects(BLOCKS)
         pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
         found = json.loads(cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False).stdout)
