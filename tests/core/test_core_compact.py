@@ -16,8 +16,8 @@ from keelfs.core import invariants, keys, reads
 from keelfs.core.data import digests, extents
 from keelfs.core.entry import ROOT
 from keelfs.core.inode.inode_flags import IMMUTABLE
-from keelfs.core.model import CHUNK_BYTES, Extent
-from keelfs.core.ops.compact_chunk import EXTENTS_MAX, digest
+from keelfs.core.model import CHUNK_BYTES, Extent, Ino
+from keelfs.core.ops.compact_chunk import EXTENTS_MAX, digest, require_ranges
 from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
 
 
@@ -156,3 +156,8 @@ def test_holes_are_not_filled_beyond_the_end_or_in_an_immutable_file() -> None:
 def test_the_digest_is_sha_256_of_the_records() -> None:
     """Clients compute it too, from the description in protos/meta.proto."""
     assert digest([Extent(1, 2, 3, 4, 6, False)]) == hashlib.sha256(struct.pack(">IIQII", 1, 2, 3, 4, 6)).digest()
+
+
+def test_ranges_of_one_byte_and_up_to_the_end_of_a_chunk_are_valid() -> None:
+    op = e.CompactChunk(Ino(1), 0, 1, ((3, 1), (4, CHUNK_BYTES - 4)), b"")
+    assert require_ranges(op) == (3, CHUNK_BYTES)

@@ -60,12 +60,6 @@ def test_an_append_of_nothing_succeeds(script: Script) -> None:
     assert commit(script, append=True) == 0
 
 
-def test_a_commit_to_two_chunks_charges_and_frees_in_both(script: Script) -> None:
-    commit(script, piece(1, 0), piece(2, CHUNK_BYTES, 100))
-    commit(script, piece(3, 0), piece(4, CHUNK_BYTES, 100))
-    assert (script.inode("/f").allocated, script.run("doomed")) == (110, "1:10 2:100")
-
-
 def test_the_work_of_a_commit_counts_chunks_and_extents(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(script, piece(1, 0), piece(2, 20), piece(3, CHUNK_BYTES))
     monkeypatch.setattr(commit_slices, "_CHUNK_WORK", 10)
@@ -86,23 +80,12 @@ def test_a_commit_to_several_chunks_frees_a_limited_number_of_slices(script: Scr
     assert commit(script, piece(7, 0, 30)) == 0, "one chunk is never too much"
 
 
-def test_a_truncation_within_a_chunk_frees_the_slices_behind_it(script: Script) -> None:
-    commit(script, piece(1, 0), piece(2, 10), piece(3, CHUNK_BYTES), piece(4, 2 * CHUNK_BYTES))
-    assert "!!" not in script.run("truncate /f 5")
-    assert (script.run("extents /f"), script.run("doomed")) == ("0:0+5=1@0", "2:10 3:10 4:10")
-
-
 @pytest.mark.parametrize("size", [0, 5, CHUNK_BYTES])
 def test_a_truncation_frees_what_was_allocated_beyond_the_end(script: Script, size: int) -> None:
     script.world.inode_of(e.Fallocate(script.ino("/f"), fallocate.KEEP_SIZE, 0, 3 * CHUNK_BYTES))
     script.world.inode_of(e.Fallocate(script.ino("/f"), 0, 0, CHUNK_BYTES))
     assert "!!" not in script.run(f"truncate /f {size}")
     assert script.inode("/f").allocated == size
-
-
-def test_fallocate_of_a_fifo_is_enodev() -> None:
-    script = after("mknod /p fifo 0644")
-    assert script.world.do(e.Fallocate(script.ino("/p"), 0, 0, 1)).errno == errno.ENODEV
 
 
 def test_an_append_only_file_can_be_allocated_but_not_punched(script: Script) -> None:

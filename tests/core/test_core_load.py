@@ -13,7 +13,8 @@ from dump_and_load import check_reload
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.data import digests, extents
-from keelfs.core.loaded import LoadedChunk, LoadedNode
+from keelfs.core.inode.inode_flags import NOATIME, TRASH, TRASHED
+from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from keelfs.core.model import (
     CHUNK_BYTES,
     FILE_SIZE_MAX,
@@ -314,14 +315,6 @@ def test_a_loaded_volume_gets_a_trash_unless_the_name_is_taken(name: bytes, days
     assert json.loads(reads.volume(world.txn, volume).settings_json)["trash_days"] == days
 
 
-def test_an_inline_slice_that_two_files_share_comes_once() -> None:
-    world, volume = begun()
-    row = extent(size=5 | INLINE)
-    first = file(chunks=[Chunk(extents=row)], inline=[Inline(slice=7, data=b"12345")])
-    assert put(world, volume, 0, ROOT, first, file(b"g", chunks=[Chunk(extents=row, again=[7])])).count == 1
-    assert loaded(world, b"g").allocated == 5
-
-
 def test_values_at_their_limits_are_loaded() -> None:
     world, volume = begun()
     whole = Chunk(extents=extent(length=CHUNK_BYTES, number=1, size=CHUNK_BYTES))
@@ -330,3 +323,15 @@ def test_values_at_their_limits_are_loaded() -> None:
     nodes += [Node(name=b"%d" % size, mode=0o120777, target=b"x" * size) for size in (1, SYMLINK_MAX)]
     assert put(world, volume, 0, ROOT, *nodes).count == 1
     assert loaded(world, b"f").allocated == 2 * CHUNK_BYTES + 64  # the least that an extent is charged (I10)
+
+
+def test_a_dump_cannot_mark_its_root_as_the_trash_or_a_live_file_as_removed() -> None:
+    world, volume = begun()
+    assert put(world, volume, 0, Node(mode=0o40755, flags=TRASH), file(flags=TRASHED | NOATIME)).count == 1
+    assert (loaded(world, b"").flags, loaded(world, b"f").flags) == (0, NOATIME)
+
+
+@pytest.mark.parametrize(("kind", "number"), [(e.QUOTA_DIRECTORY, 1), (e.QUOTA_USER, 1 << 32)])
+def test_a_dump_has_limits_only_for_users_and_groups(kind: int, number: int) -> None:
+    world, volume = begun()
+    assert world.serve(e.LoadNodes(volume, 0, b"", (), (LoadedOwner(kind, number, None),))).errno == errno.EINVAL

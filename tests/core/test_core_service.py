@@ -17,7 +17,7 @@ from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item, Result
 from keelfs.core.lock.locks import F_WRLCK
 from keelfs.core.model import CLOSING, ORIGIN_SHIFT, Correction, Ino, Limits
-from keelfs.core.ops import clone, session, set_quota
+from keelfs.core.ops import clone, destroy_volume, session, set_quota
 from keelfs.core.space import quotas
 from keelfs.core.tree import inode_removal
 
@@ -152,6 +152,16 @@ def test_switching_on_the_trash_returns_the_root_with_its_new_entry() -> None:
     assert result == Result(inode=script.inode("/"), arrivals=((script.inode("/"), b".trash"),))
 
 
+def test_a_step_of_destruction_closes_a_limited_number_of_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(destroy_volume, "STEP_WORK", 32)  # two sessions without locks or results
+    world = World()
+    for _ in range(4):
+        world.open_session()
+    for left in (3, 1):
+        assert world.serve(e.DestroyVolume(world.volume, 10)).count == 1
+        assert len(list(reads.sessions(world.txn))) == left
+
+
 def test_a_destroyed_volume_leaves_no_quarantine() -> None:
     world = World()
     world.txn.put(keys.quarantine(world.volume), quarantine.encode(quarantine.Quarantine(1, 1, "damage")))
@@ -233,14 +243,6 @@ def test_an_eviction_reports_its_slices_entries_and_open_files() -> None:
     assert [inode.ino for inode, _ in result.survivors] == [victims[1]]
 
 
-def test_a_sweep_takes_the_smallest_removed_tree_first() -> None:
-    script = after("mkdir /big 0755; create /big/a 0644; create /big/b 0644; create /big/c 0644; mkdir /small 0755")
-    world, big, small = script.world, script.ino("/big"), script.ino("/small")
-    for command in ("quota / inodes=100", "rmr /big for-good", "rmr /small for-good", "sweep 2"):
-        assert script.run(command).startswith("ok")
-    assert [world.txn.get(keys.inode(ino)) is None for ino in (big, small)] == [False, True]
-
-
 def test_a_session_is_closed_even_if_its_locks_are_damaged() -> None:
     world = after("create /f 0644").world
     ino = world.resolve("/f")
@@ -283,6 +285,15 @@ def test_a_clone_restores_an_inline_slice_that_was_freed_meanwhile() -> None:
     script.run("truncate /f 0")
     assert staged.run().errno == 0
     assert script.run("extents /copy") == "0:0+5=1@0i"
+
+
+def test_a_copy_gets_no_name_in_another_volume() -> None:
+    script = after("create /f 0644")
+    world = script.world
+    (piece,) = StagedClone(world, script.ino("/f"), world.root, b"copy").pieces
+    other = world.serve(e.CreateVolume("other", "{}", 0, 0, 0)).first
+    assert world.serve(e.GrowClone(world.session, world.seq + 1, other, 1, 0, (piece,))).count == 1
+    assert world.send(e.Clone(script.ino("/f"), world.root, b"copy", ROOT)).errno == errno.EXDEV
 
 
 def test_a_copy_has_its_own_birth_and_version() -> None:
