@@ -81,6 +81,16 @@ def _own_logging() -> Iterator[None]:
         structlog.reset_defaults()
 
 
+def pytest_configure() -> None:
+    """Start gRPC without its fork handlers. They start threads in every child, and a child with threads cannot enter a new
+    namespace. gRPC reads the variable once, so the programs that the tests start keep the default."""
+    with mock.patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0"):
+        import keelfs.metaserver  # noqa: F401, I001  # it sets gRPC's other variable
+        import grpc
+
+        grpc.insecure_channel("127.0.0.1:1").close()
+
+
 def _path_of(item: pytest.Item) -> str:
     return item.nodeid.partition("::")[0].removeprefix("tests/")
 

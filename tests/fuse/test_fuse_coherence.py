@@ -105,7 +105,7 @@ def test_a_change_elsewhere_is_seen_soon(pair: Pair, change: str) -> None:
     seen(lambda: look(pair.b / "f") == after, change)
 
 
-def test_a_listing_is_kept_by_the_kernel_and_not_asked_for_again(cluster: Cluster, pair: Pair) -> None:
+def test_a_listing_is_cached_and_not_asked_for_again(cluster: Cluster, pair: Pair) -> None:
     """While nobody changes the directory; a change of one's own shows as well."""
     for number in range(50):
         (pair.a / f"{number:02}").touch()
@@ -114,7 +114,7 @@ def test_a_listing_is_kept_by_the_kernel_and_not_asked_for_again(cluster: Cluste
     fd = os.open(pair.b, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.listdir(fd)
-        with standing_still(cluster.mounts["keeping"]):
+        with standing_still(cluster.server):
             assert sorted(os.listdir(fd)) == names
     finally:
         os.close(fd)

@@ -27,9 +27,10 @@ async def test_what_it_writes_and_how_it_ends() -> None:
 
 async def test_it_is_gone_afterwards() -> None:
     waiting: asyncio.Task[int] | None = None
+    others = _children()  # of fixtures that earlier tests have started
     async with child_process.running(["sleep", "1000"]) as process:
         waiting = asyncio.ensure_future(process.wait())
-        [child] = _children()
+        [child] = _children() - others
         await asyncio.sleep(0)
         assert not waiting.done()
     assert await waiting == -9
@@ -56,5 +57,5 @@ def test_nothing_of_this_process_runs_in_the_copy(tmp_path: Path) -> None:
     assert not trace.exists()
 
 
-def _children() -> list[int]:
-    return [int(pid) for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()]
+def _children() -> set[int]:
+    return {int(pid) for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()}
