@@ -168,7 +168,7 @@ class Dashboard:
     async def _action(self, name: str, request: Request, visit: Visit) -> Response:
         action, who = actions.ACTIONS[name], visit.login.name
         if not visit.may_act:
-            command = "token login" if self._options.allow_actions else "dashboard"
+            command = "token login" if self._options.allow_actions else "cluster dashboard"
             raise _forbidden(f"this is a read-only view; actions need `keelfs {command} --allow-actions`")
         shown = {"title": action.title, "action": action, "done": "", "error": None, "typed": Fields(b"")}
         if request.method != "POST":

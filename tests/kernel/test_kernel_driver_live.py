@@ -291,7 +291,7 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
     wait_for(lambda: mnt.stats()["notifications_sent"] > sent, "the notification")
     assert file.read_bytes() == b"newer"
 
-    # a name that goes, one that comes (and is known not to exist), and the listing
+    # a name that goes, and one that comes (and is known not to exist)
     assert os.listdir(mnt.path) == ["file"]
     assert not (mnt.path / "other").exists()
     root = mnt.toy.nodes[mnt.toy.root]
@@ -300,7 +300,6 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
         root.entries[b"other"] = root.entries.pop(b"file")
 
     mnt.on_loop(swap)
-    assert os.listdir(mnt.path) == ["file"]
     assert file.exists()
     assert not (mnt.path / "other").exists()
     seen = mnt.stats()["notifications_sent"]

@@ -7,9 +7,18 @@ from typing import Annotated, ClassVar
 
 import typer
 
+from keelfs.base import extras
 from keelfs.base.log import configure_logs
 from keelfs.config.settings import settings
 from keelfs.objects.volume_settings import DataAccess, Durability
+
+
+def _require_dashboard(wanted: bool) -> bool:
+    """Otherwise the server would start, and its dashboard would fail again and again in the background."""
+    if wanted:
+        extras.require("dashboard")
+    return wanted
+
 
 ServerArgument = Annotated[
     str,
@@ -25,7 +34,9 @@ DurabilityOption = Annotated[
 MetricsOption = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address, without TLS.", show_default="off")
 ]
-DashboardOption = Annotated[bool, typer.Option("--dashboard", help="Serve the dashboard on the admin port.")]
+DashboardOption = Annotated[
+    bool, typer.Option("--dashboard", callback=_require_dashboard, help="Serve the dashboard on the admin port.")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 
