@@ -80,8 +80,8 @@ def test_only_the_optional_features_import_their_extras(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("extra", "words"),
     [
-        ("gateway", "gateway s3 keel://127.0.0.1:1/main"),
-        ("gateway", "gateway webdav keel://127.0.0.1:1/main"),
+        ("gateway", "gateway s3 keel://127.0.0.1:1/main --keys keys"),
+        ("gateway", "gateway webdav keel://127.0.0.1:1/main --keys keys"),
         ("dashboard", "cluster dashboard 127.0.0.1:1"),
         ("dashboard", "server --data meta --dashboard"),
         ("dashboard", "up keel mnt --dashboard"),
