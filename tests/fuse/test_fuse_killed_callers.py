@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,7 @@ from tests.waiting import DEADLINE_S, wait_for
 
 #: Exits by itself and waits in its last close, where no signal reaches it.
 EXITS = "write_and_exit"
+_UNKNOWN_IOCTL = 0x7A7A
 
 
 class Caller:
@@ -41,6 +42,28 @@ class Caller:
         waits = Path(f"/proc/{self.process.pid}/wchan").read_text()
         return waits == "request_wait_answer" or "pipe_read" in waits
 
+    def sleeps(self) -> str:
+        """How often it has gone to sleep."""
+        if self.process.poll() is not None:
+            return ""
+        return Path(f"/proc/{self.process.pid}/status").read_text().partition("\nvoluntary_ctxt_switches:")[2].split()[0]
+
+
+def wait_until_stuck(callers: Collection[Caller], root: int) -> None:
+    """Until the mount has read each caller's last request. `root`: a descriptor of the mount's root.
+
+    A caller that waits for an answer may still be at a lookup, which the mount answers soon. If it is killed then, it never
+    makes its call. The mount reads requests in order, so one that it refuses at once shows that it has read the earlier ones.
+    """
+
+    def are_stuck() -> bool:
+        before = [(caller.sleeps(), caller.settled()) for caller in callers]
+        with pytest.raises(OSError, match="Inappropriate ioctl"):
+            fcntl.ioctl(root, _UNKNOWN_IOCTL)
+        return before == [(caller.sleeps(), True) for caller in callers] and all(caller.settled() for caller in callers)
+
+    wait_for(are_stuck, "all callers to wait")
+
 
 @pytest.fixture
 def frozen(home: Path) -> Iterator[tuple[Cluster, dict[str, Caller]]]:
@@ -52,14 +75,15 @@ def frozen(home: Path) -> Iterator[tuple[Cluster, dict[str, Caller]]]:
         for name in stuck_calls.calls(cluster.mountpoint / "names"):
             stuck_calls.prepare(cluster.mountpoint / name)
             callers[name] = Caller(name, cluster.mountpoint / name)
+        root = os.open(cluster.mountpoint, os.O_RDONLY)
         os.kill(cluster.server.pid, signal.SIGSTOP)
-        for caller in callers.values():
-            caller.begin()
-        for name, caller in callers.items():
-            wait_for(caller.settled, f"{name} to wait")
         try:
+            for caller in callers.values():
+                caller.begin()
+            wait_until_stuck(callers.values(), root)
             yield cluster, callers
         finally:
+            os.close(root)
             os.kill(cluster.server.pid, signal.SIGCONT)
             for caller in callers.values():
                 caller.process.kill()
@@ -116,16 +140,18 @@ def test_a_kernel_that_keeps_everything_for_long_learns_of_a_late_result(home: P
             stuck_calls.prepare(here / name)
             callers[name] = Caller(name, here / name)
         tree(here)  # the kernel has it all
+        root = os.open(here, os.O_RDONLY)
         os.kill(cluster.server.pid, signal.SIGSTOP)
         try:
-            for name, caller in callers.items():
+            for caller in callers.values():
                 caller.begin()
-                wait_for(caller.settled, f"{name} to wait")
+            wait_until_stuck(callers.values(), root)
             for caller in callers.values():
                 caller.process.kill()
             for caller in callers.values():
                 caller.process.communicate(timeout=DEADLINE_S)
         finally:
+            os.close(root)
             os.kill(cluster.server.pid, signal.SIGCONT)
         there = cluster.mount("other")
         assert "metadata service is lost" not in (home / "mnt.log").read_text()
