@@ -55,7 +55,7 @@ check: setup-dev ## before each commit: lint and the fast tests, in two minutes;
 test-fast: setup-dev
 	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(addprefix tests/,$(FAST)) $(SLOW:%=--ignore-glob='tests/%')
 
-test: setup-dev  ## everything that must pass, in under 15 minutes on 2 cores
+test: setup-dev  ## everything that must pass; about 20 minutes on 2 cores
 	$(MAKE) -j2 -O lint compile-tests docs
 	.ci/test
 
