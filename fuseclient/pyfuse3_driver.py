@@ -47,7 +47,7 @@ try:
     import pyfuse3
     import pyfuse3.asyncio
 except ImportError as missing:
-    raise extras.missing("pyfuse3") from missing
+    raise extras.missing("pyfuse3", missing) from missing
 
 log = get_logger(__name__)
 

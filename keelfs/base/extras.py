@@ -16,18 +16,23 @@ EXTRAS: Final = {
     "pyfuse3": ("--driver pyfuse3", ("pyfuse3",)),
     "tracing": ("--trace-slow", ("opentelemetry",)),
 }
+#: What an extra needs on the machine before it can be installed.
+_BUILD_NEEDS: Final = {"pyfuse3": "gcc, pkg-config and libfuse3-dev"}
 
 
-def missing(extra: str) -> ClientError:
-    """The error that tells the user what to install. KeelFS is not on PyPI, so it names a clone."""
+def missing(extra: str, reason: object) -> ClientError:
+    """The error that tells the user what to install. KeelFS is not on PyPI, so it names a clone. `reason`: why the import
+    failed. The extra may be installed and lack a shared library."""
+    build = f". It is built from source, and needs {_BUILD_NEEDS[extra]}" if extra in _BUILD_NEEDS else ""
     return ClientError(
-        f"{EXTRAS[extra][0]} needs the extra '{extra}'; in a clone of KeelFS, run: uv tool install '.[{extra}]' "
-        "(or the same with pipx or pip). Name the extras that you already have too, or uv removes them",
+        f"{EXTRAS[extra][0]} needs the extra '{extra}' ({reason}); in a clone of KeelFS, run: uv tool install '.[{extra}]' "
+        f"(or the same with pipx or pip){build}. Name the extras that you already have too, or uv removes them",
         exit_code=ExitCode.USAGE,
     )
 
 
 def require(extra: str) -> None:
     """Raises ClientError unless the extra is installed. Imports nothing."""
-    if not all(map(find_spec, EXTRAS[extra][1])):
-        raise missing(extra)
+    for module in EXTRAS[extra][1]:
+        if not find_spec(module):
+            raise missing(extra, f"No module named {module!r}")

@@ -29,7 +29,7 @@ try:
     from lightkube import ConfigError, KubeConfig
     from lightkube.config import client_adapter
 except ImportError as missing:
-    raise extras.missing("kubernetes") from missing
+    raise extras.missing("kubernetes", missing) from missing
 
 Json = dict[str, Any]
 

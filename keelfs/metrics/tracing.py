@@ -28,7 +28,7 @@ try:
     from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
     from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
 except ImportError as missing:
-    raise extras.missing("tracing") from missing
+    raise extras.missing("tracing", missing) from missing
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
