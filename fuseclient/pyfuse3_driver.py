@@ -38,6 +38,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.files.permission import keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
+from keelfs.core.inode.acl import ACCESS
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.replies import is_set_id
@@ -53,7 +54,6 @@ log = get_logger(__name__)
 
 _NS: Final = 1_000_000_000
 _DROPPING_MAX: Final = 1000
-_ACCESS_ACL: Final = b"system.posix_acl_access"
 _FIELDS: Final = (
     ("update_mode", o.FATTR_MODE),
     ("update_uid", o.FATTR_UID),
@@ -260,7 +260,7 @@ class Adapter(pyfuse3.Operations):
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         ino, caller = self._ino(inode), _caller(ctx)
         # The kernel says whether the setgid bit must go (SETXATTR_ACL_KILL_SGID), but libfuse does not pass that on.
-        kill_sgid = name == _ACCESS_ACL and not keeps_setgid(await self._ask("getattr", ino, None), caller)
+        kill_sgid = name == ACCESS and not keeps_setgid(await self._ask("getattr", ino, None), caller)
         await self._ask("setxattr", ino, name, value, 0, caller, kill_sgid=kill_sgid)
 
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:

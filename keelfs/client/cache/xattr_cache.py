@@ -10,11 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.core.inode import acl
 
 _BITS: Final = {
     b"security.capability": 1,
-    b"system.posix_acl_access": 2,
-    b"system.posix_acl_default": 4,
+    acl.ACCESS: 2,
+    acl.DEFAULT: 4,
     b"security.selinux": 8,
     b"security.ima": 16,
     b"security.evm": 32,

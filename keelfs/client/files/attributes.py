@@ -36,6 +36,7 @@ from keelfs.client.operations import (
     Caller,
     StatFs,
 )
+from keelfs.core.inode.acl import NAMES as ACL_NAMES
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
@@ -58,7 +59,6 @@ _VIRTUAL: Final = (
 )
 _TRUSTED: Final = b"trusted."
 _CAPABILITY: Final = b"security.capability"
-_ACLS: Final = (b"system.posix_acl_access", b"system.posix_acl_default")
 
 
 class VirtualXattrs(Protocol):
@@ -255,7 +255,7 @@ class Attributes:
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
         if self.virtual is not None and name.startswith(self.virtual.prefix):
             return self.virtual.answer(ino, name, caller)
-        if name in _ACLS and not self._acl:
+        if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):
             return self._getxattr(ino, name, caller)
@@ -278,7 +278,7 @@ class Attributes:
         try:
             response = await self._meta.read(request)
         except FsError as error:
-            if error.errno == errno.EOPNOTSUPP and name in _ACLS:
+            if error.errno == errno.EOPNOTSUPP and name in ACL_NAMES:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
                 raise FsError(errno.ENODATA) from error
             if error.errno == errno.ENODATA and self._attrs.fresh(ino, tick) and not name.startswith(_VIRTUAL):
@@ -299,7 +299,7 @@ class Attributes:
         return b"".join(name + b"\0" for name in names)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
-        if name in _ACLS and not self._acl:
+        if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
             await self._store_meanwhile(self._files[ino])
@@ -308,7 +308,7 @@ class Attributes:
         await self._change_xattr(ino, pb.Request(setxattr=change))
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None:
-        if name in _ACLS and not self._acl:
+        if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         change = pb.RemoveXattr(ino=ino, name=name, cred=cred_of(caller))
         await self._change_xattr(ino, pb.Request(removexattr=change))
