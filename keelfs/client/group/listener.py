@@ -6,14 +6,13 @@ Strangers and members have separate limits on connections. At a limit, the conne
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ipaddress
 import math
-import resource
 import socket
 from collections.abc import Sequence
 from typing import Final
 
+from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
@@ -55,14 +54,6 @@ def _route_to(servers: Sequence[Address]) -> str:
         return _route_to(servers[1:])
 
 
-def raise_descriptor_limit() -> int:
-    """Raise the limit on open files as far as allowed, and return it."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-
-
 class Listener:
     """Serves `sock`, and closes it in the end."""
 
@@ -72,7 +63,7 @@ class Listener:
         self._settings = settings
         self._answers = answers
         self._loop = asyncio.get_running_loop()
-        descriptors = raise_descriptor_limit()
+        descriptors = descriptor_limit.raised()
         self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
         self._strangers: dict[Channel, None] = {}
         self._members: dict[Channel, None] = {}  # least recently used first
