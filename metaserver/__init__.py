@@ -3,9 +3,6 @@
 Its folders are layers, and server.py connects them. docs/ARCHITECTURE.md lists them, and pyproject.toml has the contract.
 """
 
-import os
+from keelfs.base import grpc_engine
 
-# gRPC reads this when it is first imported, which no module of this package does before this line. Its "event engine" hands
-# every read and write through threads of its own: measured, a request that is alone on its stream takes a third longer and
-# costs half as much CPU again (bench/engine.py --in-flight 1). A user's own setting wins.
-os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
+grpc_engine.turn_off()  # for servers that do not start from the command line

@@ -6,8 +6,6 @@
 4. with `--json`, a section in docs/reference/json.md.
 """
 
-import os
+from keelfs.base import grpc_engine
 
-# Disable gRPC's "event engine": a call then costs a quarter less CPU (docs/internals/decisions/0012). gRPC reads the
-# variable when it is imported, and commands import it before metaserver/__init__.py can set this. A user's own setting wins.
-os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
+grpc_engine.turn_off()  # commands import gRPC before they import the server
