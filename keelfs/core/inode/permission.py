@@ -87,7 +87,7 @@ def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred) -
         raise FsError(errno.EPERM, f"directory {directory.ino} is sticky and inode {victim.ino} is another's")
 
 
-def keeps_setgid(gid: int, cred: Cred) -> bool:
+def may_set_setgid(gid: int, cred: Cred) -> bool:
     """Whether the caller may set the setgid bit on an inode with group `gid`."""
     return not cred.enforce or cred.uid == 0 or in_group(cred, gid)
 

@@ -34,7 +34,7 @@ from keelfs.core.inode.permission import (
     allowed,
     in_group,
     is_owner,
-    keeps_setgid,
+    may_set_setgid,
     require,
     require_owner,
     without_suid,
@@ -152,13 +152,13 @@ def _mode_after(inode: Inode, op: SetAttr, valid: int) -> int:
     gid = op.gid if valid & _GID else inode.gid
     if valid & _MODE:
         mode = mode & 0o170000 | op.mode & 0o7777
-        if not keeps_setgid(gid, cred):
+        if not may_set_setgid(gid, cred):
             mode &= ~S_ISGID
     if inode.is_dir:
         return mode
     if valid & _OWNERSHIP:
         mode = without_suid(mode)
-        if not keeps_setgid(inode.gid, cred):
+        if not may_set_setgid(inode.gid, cred):
             mode &= ~S_ISGID
     if valid & _KILL or (valid & _SIZE and cred.enforce and cred.uid != 0):
         mode = without_suid(mode)

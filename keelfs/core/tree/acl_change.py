@@ -18,7 +18,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage, xattrs
 from keelfs.core.inode.acl import Acl
 from keelfs.core.inode.inode_flags import require_free
-from keelfs.core.inode.permission import S_ISGID, keeps_setgid, require_owner
+from keelfs.core.inode.permission import S_ISGID, may_set_setgid, require_owner
 from keelfs.core.model import Inode
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -46,7 +46,7 @@ def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
     if op.name == acl.DEFAULT:
         return _replace(txn, ctx, inode, op.name, wanted, inode.mode)
     mode = inode.mode & ~0o777 | acl.mode_bits(wanted)
-    if op.clear_setgid or not keeps_setgid(inode.gid, op.cred):
+    if op.clear_setgid or not may_set_setgid(inode.gid, op.cred):
         mode &= ~S_ISGID
     return _replace(txn, ctx, inode, op.name, wanted if acl.says_more(wanted) else None, mode)
 

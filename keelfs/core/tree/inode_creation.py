@@ -15,7 +15,7 @@ from keelfs.core.entry import Cred, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.inode.inode_flags import inherited
-from keelfs.core.inode.permission import S_ISGID, keeps_setgid
+from keelfs.core.inode.permission import S_ISGID, may_set_setgid
 from keelfs.core.model import DEPTH_MAX, DIRECTORY_SIZE, FIRST_COOKIE, LINK_MAX, Ino, Inode
 from keelfs.core.tree import directory, orphan_mark
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -120,7 +120,7 @@ def new_inode(
 def _mode_in_setgid_directory(mode: int, gid: int, cred: Cred) -> int:
     if mode & _TYPE == _DIR:
         return mode | S_ISGID
-    return mode & ~S_ISGID if mode & _SETGID_EXEC == _SETGID_EXEC and not keeps_setgid(gid, cred) else mode
+    return mode & ~S_ISGID if mode & _SETGID_EXEC == _SETGID_EXEC and not may_set_setgid(gid, cred) else mode
 
 
 def _inherit(txn: ReadTxn, parent: Inode, mode: int) -> tuple[int, _Lists]:
