@@ -15,7 +15,7 @@ from keelfs.admin_client import asked
 from keelfs.base.console import advise_fsck, byte_progress, command, emit_json, emit_table, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import volume_of
 from keelfs.objects.object_store import ObjectStore, store_errors
@@ -104,20 +104,15 @@ def restore(
     store: Annotated[
         str, typer.Argument(metavar="STORE", help="Object store with the data and its backups: file:///... or s3://...")
     ],
-    url: Annotated[str, typer.Argument(metavar="URL", help="The new volume: keel://host[:port]/volume.")],
+    url: NewVolumeArgument,
     volume: Annotated[
         str, typer.Option(help="Name of the volume that was backed up.", show_default="the new volume's name")
     ] = "",
     backup: Annotated[
         str, typer.Option(help="The backup to restore, as `keelfs volume backup list` shows it.", show_default="the newest")
     ] = "",
-    adopt: Annotated[
-        bool,
-        typer.Option("--adopt", help="Adopt the objects. The volume that was backed up must no longer exist."),
-    ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="With --adopt: even if the other cluster may still run or cannot be reached.")
-    ] = False,
+    adopt: AdoptVolumeOption = False,
+    force: ForceAdoptOption = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:

@@ -14,7 +14,7 @@ from keelfs.admin_client import asked
 from keelfs.base.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
 
@@ -67,16 +67,12 @@ def _show(file: str, verify: bool, as_json: bool) -> None:
 
 def load(
     file: Annotated[str, typer.Argument(metavar="FILE", help="Dump file; - = stdin.")],
-    url: Annotated[str, typer.Argument(metavar="URL", help="The new volume: keel://host[:port]/volume.")],
+    url: NewVolumeArgument,
     store: Annotated[
         str, typer.Option(help="Object store, if the objects were copied to another one.", show_default="the dump's")
     ] = "",
-    adopt: Annotated[
-        bool, typer.Option("--adopt", help="Adopt the objects. The volume that was dumped must no longer exist.")
-    ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="With --adopt: even if the other cluster may still run or cannot be reached.")
-    ] = False,
+    adopt: AdoptVolumeOption = False,
+    force: ForceAdoptOption = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:

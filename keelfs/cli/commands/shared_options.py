@@ -37,6 +37,13 @@ MetricsOption = Annotated[
 DashboardOption = Annotated[
     bool, typer.Option("--dashboard", callback=_require_dashboard, help="Serve the dashboard on the admin port.")
 ]
+NewVolumeArgument = Annotated[str, typer.Argument(metavar="URL", help="The new volume: keel://host[:port]/volume.")]
+AdoptVolumeOption = Annotated[
+    bool, typer.Option("--adopt", help="Adopt the objects. The original volume must no longer exist.")
+]
+ForceAdoptOption = Annotated[
+    bool, typer.Option("--force", help="With --adopt: even if the other cluster may still run or cannot be reached.")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 
