@@ -3,9 +3,9 @@
 The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - DONT_MASK: the kernel applies the umask even where a default ACL overrides it. So a new file inherits the ACL, but with
   no more permissions than the umask leaves.
-- fallocate, SEEK_DATA/SEEK_HOLE, O_TMPFILE and locks across mounts. RENAME flags are supported.
+- fallocate, copy_file_range, SEEK_DATA/SEEK_HOLE, O_TMPFILE, ioctl (inode flags), statx, syncfs and locks across mounts.
 - HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes.
-- Atomic O_TRUNC on open, the file handle in getattr, cached listings, INTERRUPT.
+- The file handle in getattr, INTERRUPT, takeover and passthrough.
 - The caller of a request on an open file, and of getattr: `keelfs client profile` and `keelfs client log` show no process or
   user for them.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
