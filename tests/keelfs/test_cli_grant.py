@@ -12,7 +12,7 @@ import typer
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.cli.commands.grant import expiry
 from keelfs.config import own_certificates
-from keelfs.tls.certificates import make_client, make_node
+from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.cluster import Cluster, keelfs
 
 
@@ -66,6 +66,25 @@ def test_grants_from_the_command_line(tmp_path):
         assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
         assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]
         assert [one["name"] for one in answer("grant", "list", server)] == ["admin"]
+
+
+def test_a_node_whose_certificate_is_not_trusted_is_refused_before_anything_changes(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        cluster.start()
+        ours, foreign = own_certificates.authority(), tmp_path / "foreign"
+        make_ca(foreign)
+        make_node(foreign, "far", ["127.0.0.1"])
+        with (foreign / "ca.crt").open("a") as trusted:  # the node trusts the cluster, but not the reverse
+            trusted.write((ours / "ca.crt").read_text())
+        files = {"CA": "ca.crt", "CERT": "admin.crt", "KEY": "admin.key"}
+        as_admin = os.environ | {f"KEELFS_TLS_{name}": str(ours / file) for name, file in files.items()}
+        node = ("--data", tmp_path / "far", "--name", "far", "--listen", f"127.0.0.1:{free_ports(1, 3)[0]}")
+        for words in (("mirror", "create", "--source"), ("cluster", "add")):
+            for access in (("--certs", foreign), ("--insecure",)):
+                done = keelfs(*words, cluster.address, *node, *access, env=as_admin, check=False)
+                assert (done.returncode, "keelfs cluster certs node far" in done.stderr) == (12, True), done.stderr
+        assert not (tmp_path / "far").exists()
+        assert "node:far" not in keelfs("grant", "list", cluster.address).stdout
 
 
 @pytest.mark.soak

@@ -20,6 +20,7 @@ from keelfs.client.session.tls import ClientTlsFiles as ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
+from keelfs.core.access.grant import NODE
 
 if TYPE_CHECKING:
     from keelfs.admin.node.node_settings import NodeSettings
@@ -63,11 +64,14 @@ NO_NODE: Final = NodeAddresses("", "")
 
 @contextlib.contextmanager
 def asked_as(made: NodeSettings, server: str, admin_at: str) -> Iterator[AdminClient]:
-    """`asked`. If no client certificate is configured, it uses admin.crt beside the node's certificate, or else the node's."""
+    """`asked`. If no client certificate is configured, it uses admin.crt beside the node's certificate, or else the node's.
+    Raises ClientError, also if the node itself could not connect."""
     addresses = server_admin_addresses(server, admin_at)
     tls = settings().tls_files(addresses) or _beside_node(made)
     try:
         with contextlib.closing(AdminClient(addresses, tls=tls, insecure=made.insecure or settings().insecure)) as client:
+            if tls != (own := ClientTlsFiles.given(made.tls_ca, made.tls_cert, made.tls_key)):
+                _require_trust(client, made.name, own)
             yield client
     except ClientError as error:
         if error.errno != errno.EACCES:
@@ -77,6 +81,32 @@ def asked_as(made: NodeSettings, server: str, admin_at: str) -> Iterator[AdminCl
             f"it is enough that an administrator runs: keelfs grant add node:{made.name} SOURCE --role mirror",
             exit_code=error.exit_code,
         ) from error
+
+
+def _require_trust(client: AdminClient, name: str, own: ClientTlsFiles | None) -> None:
+    """Connect as the node will. Otherwise the command would succeed with the administrator's certificate, and the node would
+    fail when it starts. Raises ClientError."""
+    with contextlib.closing(AdminClient(client.addresses, tls=own, insecure=own is None)) as node:
+        failure = _connection_failure(node, name)
+    if failure is None:
+        return
+    if (general := _connection_failure(client, name)) is not None:  # the node's certificate is not the cause
+        raise general
+    raise ClientError(
+        f"node {name} could not connect with {own.cert if own else 'no certificate'}: {failure}. Create its certificate in the "
+        f"directory of that cluster's CA with '{command('cluster', 'certs', 'node', name)} --host ADDRESS', and give --certs",
+        exit_code=ExitCode.DENIED,
+    )
+
+
+def _connection_failure(client: AdminClient, name: str) -> ClientError | None:
+    """Why the cluster does not answer this client. A refusal of the call is an answer."""
+    try:
+        client.grants(NODE + name)  # a node needs no grant to ask for its own, so the server logs no refusal
+    except ClientError as error:
+        if error.errno != errno.EACCES and error.exit_code in (ExitCode.DENIED, ExitCode.UNAVAILABLE):
+            return error
+    return None
 
 
 def _beside_node(made: NodeSettings) -> ClientTlsFiles | None:
