@@ -261,3 +261,12 @@ def test_status_with_a_stall(capsys: pytest.CaptureFixture[str]) -> None:
     emit_json(status.describe_server(admin_pb2.StatusReply(stalls=[stall])))
     (told,) = json.loads(capsys.readouterr().out)["stalls"]
     assert (told["identity"], told["place"], told["age_s"]) == ("ann", "vol/ann", 7)
+
+
+@pytest.mark.parametrize(("options", "more"), [(("--check",), {}), ((), {"nodes": [], "server": None})])
+def test_status_is_json_when_no_node_answers(options: tuple[str, ...], more: dict[str, Any]) -> None:
+    done = keelfs("status", "127.0.0.1:9", "--json", *options, check=False)
+    facts = json.loads(done.stdout)
+    assert (done.returncode, facts["health"], [one["kind"] for one in facts["problems"]]) == (11, "down", ["no-leader"])
+    assert {key: facts[key] for key in facts.keys() & {"nodes", "server"}} == more
+    assert "no server answers" in done.stderr

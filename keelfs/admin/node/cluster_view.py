@@ -257,6 +257,12 @@ def judge(view: ClusterView) -> Verdict:
     return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
 
 
+def judge_silence(addresses: Sequence[str]) -> Verdict:
+    """The verdict if no node answers at these addresses, so that there is no view."""
+    problem = Problem(Kind.NO_LEADER, "", f"no node answers at {', '.join(addresses)}", _start("the nodes"))
+    return Verdict(Level.DOWN, (problem,), 0)
+
+
 def _of_quorum(view: ClusterView) -> Iterator[Problem]:
     silent = [node.name for node in view.voters if not node.answers]
     voters, needed = len(view.voters), f"and {view.quorum} are needed"

@@ -15,6 +15,8 @@ from keelfs.admin.node.certificate_use import CaUse
 from keelfs.admin.node.cluster_view import ClusterView, NodeView, Verdict, VolumeBackup
 from keelfs.admin_client import admin
 from keelfs.base.console import age_text, counted, emit_fields, emit_json, emit_table, show, size_text, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import quota
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
@@ -114,7 +116,13 @@ def status(
 ) -> None:
     """Show the health of a server or cluster, its nodes and its mounts."""
     addresses = server_admin_addresses(server, admin_at)
-    view = cluster_view.look(addresses, lambda at: admin(at, timeout_s=cluster_view.DEADLINE_S, target=server))
+    try:
+        view = cluster_view.look(addresses, lambda at: admin(at, timeout_s=cluster_view.DEADLINE_S, target=server))
+    except ClientError as error:
+        if as_json and error.exit_code == ExitCode.UNAVAILABLE:  # refused credentials say nothing about the health
+            health = describe_health(ClusterView("", "", 0, ()), cluster_view.judge_silence(addresses))
+            emit_json(health if check else health | {"nodes": [], "server": None})
+        raise
     verdict = cluster_view.judge(view)
     if check:
         if as_json:
