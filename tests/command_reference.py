@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import typer
 
+from keelfs.cli import metavars
 from keelfs.cli.command import heading_of
 from keelfs.cli.command_table import COMMANDS as TABLE
 from keelfs.cli.command_table import SECTIONS, Runs
@@ -88,8 +89,8 @@ def _anchor(heading: str) -> str:
 def _section(name: str, shared: dict[tuple[str, ...], str], notes: str) -> str:
     command, groups = COMMANDS[name], list(_groups(COMMANDS[name]))
     arguments = [one for one in command.params if one.param_type_name == "argument"]
-    words = [(one.metavar or one.name).upper().strip("[]") + ("..." if one.nargs < 0 else "") for one in arguments]
-    usage = " ".join((name, *(word if one.required else f"[{word}]" for word, one in zip(words, arguments, strict=True))))
+    words = [metavars.of_argument(one) for one in arguments]
+    usage = " ".join((name, *metavars.usage(command)))
     told = [
         f"- `{word}`: {_text(one.help)}" for word, one in zip(words, arguments, strict=True) if one.help and word not in _KNOWN
     ]

@@ -6,6 +6,7 @@ title in `--help`. A command takes one as a parameter, `cache: Group[CacheOption
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass
 from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar, get_type_hints
@@ -14,9 +15,11 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli import metavars
 
 _T = TypeVar("_T")
 _WHOLE_SENTENCE: Final = 1000
+_TYPE: Final = re.compile(r"<[^|>]+>")  # such as <int range>, but not the choices <a|b>
 
 #: Typer sees one placeholder, which `Command` replaces with an option for each field.
 Group = Annotated[_T, typer.Option(parser=str, hidden=True)]
@@ -62,8 +65,11 @@ class Command(TyperCommand):
         ctx.params.update({name: taken(kind) for name, kind in self._groups.items()})
         return super().invoke(ctx)
 
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return ["[OPTIONS]", *metavars.usage(self)]
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        shown = [(one, row) for one in self.get_params(ctx) if (row := one.get_help_record(ctx))]
+        shown = [(one, (_term(one, row[0]), row[1])) for one in self.get_params(ctx) if (row := one.get_help_record(ctx))]
         _write_sections(formatter, ((heading_of(one), row) for one, row in shown), first=("Arguments", "Options"))
 
 
@@ -87,6 +93,13 @@ class CommandList(TyperGroup):
 def heading_of(parameter: Any) -> str:
     """Where `--help` lists an argument or an option."""
     return parameter.rich_help_panel or ("Arguments" if parameter.param_type_name == "argument" else "Options")
+
+
+def _term(parameter: Any, typers: str) -> str:
+    """The left column of `--help`, given typer's."""
+    if parameter.param_type_name == "argument":
+        return metavars.of_argument(parameter)
+    return _TYPE.sub(metavars.of_option(parameter), typers)
 
 
 def _options_of(group: Any, defaults: object) -> list[Any]:

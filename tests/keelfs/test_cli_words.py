@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from keelfs.base.exit_codes import ExitCode
@@ -21,6 +23,7 @@ from keelfs.core import footprint
 from keelfs.fuseclient.mount import MountConfig
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import ATTR
+from tests.command_reference import COMMANDS
 
 
 def test_a_missing_permission_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -94,3 +97,11 @@ def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch
 def test_async_is_a_mount_option(options: tuple[str, ...], sync: bool) -> None:
     config = MountConfig(url=VolumeUrl.parse("keel://host/vol"), mountpoint=Path(), cache_dir=Path(), options=options)
     assert config.mount_options().sync == sync
+
+
+def test_help_shows_words_instead_of_python_types() -> None:
+    helps = {name: command.get_help(typer.Context(command)) for name, command in COMMANDS.items()}
+    assert {name: found for name, text in helps.items() if (found := re.findall(r"<[\w\[\] ]+>", text))} == {}
+    for words in ("[OPTIONS] DIR [MOUNTPOINT]", "--nodes COUNT", "--store STORE", "<direct|presigned>"):
+        assert words in helps["keelfs up"]
+    assert "--grace DURATION" in helps["keelfs quota set"]

@@ -30,7 +30,7 @@ DAYS = 1826
 
 def make(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for the files; created if missing.")],
-    nodes: Annotated[str, typer.Option(help="Names of the nodes, separated by commas.")] = "n1,n2,n3",
+    nodes: Annotated[str, typer.Option(metavar="NAME,...", help="Names of the nodes, separated by commas.")] = "n1,n2,n3",
     host: HostOption = ["127.0.0.1"],  # noqa: B006  # typer reads the default and copies it
     clients: Annotated[str, typer.Option(help="Names of the clients, separated by commas.")] = "admin",
     days: DaysOption = DAYS,
