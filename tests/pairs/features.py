@@ -204,12 +204,21 @@ def rmr_for_good(place: Place) -> Check:
 
 
 def access_list(place: Place) -> Check:
+    return _access_list(place, place.stage.tops[1])
+
+
+def access_list_through_pyfuse3(place: Place) -> Check:
+    return _access_list(place, place.stage.through_pyfuse3)
+
+
+def _access_list(place: Place, top: Path) -> Check:
+    """The mount at `top` enforces an ACL that the first one has set."""
     value = acl_text.to_bytes("u::rw-,u:1001:rw-,g::r--,m::rw-,o::---")
     os.setxattr(place.file, acl_text.ACCESS, value)
     place.here.chmod(0o755)
 
     def check(place: Place) -> None:
-        file = place.there / "file"
+        file = top / place.name / "file"
         assert os.getxattr(file, acl_text.ACCESS) == value
         assert as_user(User(1001, 1001), lambda: os.access(file, os.R_OK | os.W_OK))
         assert not as_user(User(1002, 1002), lambda: os.access(file, os.R_OK))
@@ -559,6 +568,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     directory_quota,
     user_quota,
     s3_gateway,  # it needs no lease
+    access_list_through_pyfuse3,  # nor does this
 )
 
 #: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.

@@ -59,6 +59,11 @@ class Stage:
         return self.cluster.mount("three", "--cache-group", "alone") / self.directory
 
     @functools.cached_property
+    def through_pyfuse3(self) -> Path:
+        """The top on a mount with the other driver."""
+        return self.cluster.mount("libfuse", "--driver", "pyfuse3") / self.directory
+
+    @functools.cached_property
     def imported(self) -> Path:
         """On the first mount, a file that is read in place, unless the volume is encrypted. It begins with FIRST_CONTENTS."""
         port = start_moto(self._servers.enter_context(Processes(self.cluster.home)))

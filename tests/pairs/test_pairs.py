@@ -1,6 +1,7 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
-`make test` has each feature alone, and every third pair in one order. The soak has all others, and those of the gateway.
+`make test` has each feature alone, and every third pair in one order. The soak has all others, and those of the gateway
+and of the pyfuse3 driver.
 """
 
 from __future__ import annotations
@@ -15,9 +16,20 @@ from _pytest.mark import ParameterSet
 from tests.cluster import keelfs
 from tests.kernel_caches import sync_file_system
 from tests.pairs.events import EVENTS, Event, killed_server, killed_worker, new_keys
-from tests.pairs.features import FEATURES, NO_PAIRS, Check, Feature, s3_gateway, seen, small_attributes
+from tests.pairs.features import (
+    FEATURES,
+    NO_PAIRS,
+    Check,
+    Feature,
+    access_list_through_pyfuse3,
+    s3_gateway,
+    seen,
+    small_attributes,
+)
 from tests.pairs.place import Place, Stage
 from tests.waiting import wait_for
+
+_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3})
 
 
 def pairs() -> Iterator[ParameterSet]:
@@ -26,7 +38,7 @@ def pairs() -> Iterator[ParameterSet]:
         if (first, second) not in NO_PAIRS:
             # One order of the two; the other one where this one is left out.
             in_order = (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
-            sampled = in_order and (row + column) % 3 == 0 and s3_gateway not in (first, second)
+            sampled = in_order and (row + column) % 3 == 0 and _COSTLY.isdisjoint((first, second))
             marks = () if row == column or sampled else (pytest.mark.soak,)
             yield pytest.param(first, second, id=f"{first.__name__}-{second.__name__}", marks=marks)
 
