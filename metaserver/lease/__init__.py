@@ -3,9 +3,10 @@
 A recall asks for one directory, for EVERYTHING, or only for a REPORT: the leaseholder sends its changes and keeps its leases.
 Its steps are methods of LeaseTable (table.py):
 
-1. `wait`, or `answered` in a coroutine, begins it. `_ask` sends it, unless the same recall is in progress.
-2. The mount answers (`HeldDirectories.recall` in keelfs/client/lease/held_directories.py).
-3. `returned` takes the answer. If none comes within a lease period, `look` calls `_revoke`.
+1. `wait`, or `answered` in a coroutine, begins it. `_ask` records it, unless the same recall is in progress.
+2. `_tell` sends a `Recall` (protos/meta.proto), and sends it again on a new stream.
+3. The mount answers with `ClientFrame.returned` (`HeldDirectories.recall` in keelfs/client/lease/held_directories.py).
+4. serving/session_streams.py passes the answer to `returned`. If none comes within a lease period, `look` calls `_revoke`.
 
 Only the callers of `wait` and `answered` know the cause:
 
