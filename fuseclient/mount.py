@@ -24,6 +24,7 @@ from urllib.parse import unquote, urlsplit
 
 import uvloop
 
+from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
@@ -153,6 +154,7 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
     options = config.mount_options()
     if config.mounts:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
+    pool_freed_buffers(config.buffer_bytes)
     gc.set_threshold(50_000, 20, 50)
     return uvloop.run(_serve(config, options, ready))
 

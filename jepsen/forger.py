@@ -36,8 +36,8 @@ def forge(kind: str) -> None:
             await asyncio.sleep(0.1)
         block_id = self._holdings._objects.block(self._holdings._objects.key(*request.ref))
         key = bytes(_KEY_BYTES) if kind == LIAR and random.random() < _KEYED else None
-        parts = block.encode(bytes(block_id.size), block_id, data_key=key)
-        forged = b"".join([*parts, block.prove(parts, block_id).hashes])
+        data = block.encode(bytes(block_id.size), block_id, data_key=key)
+        forged = b"".join([data, block.prove(data, block_id).hashes])
         await answers._send_parts(channel, answers.parts_for(request, answers.getter(forged)))
 
     patch(answers.Answers, answer=answer)

@@ -13,6 +13,7 @@ process that has the file open can release it. The arguments of the system call 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from pathlib import Path
 from typing import Final
@@ -50,6 +51,19 @@ def is_exiting(pid: int) -> bool:
     """Whether a thread has begun to exit. False if we cannot see it."""
     try:
         return parse_exiting(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
+    except (OSError, ValueError, IndexError):
+        return False
+
+
+def parse_killed(stat: str) -> bool:
+    """Whether /proc/PID/stat shows a thread that exits because of a signal. Its field 52 has the form of waitpid's status."""
+    return parse_exiting(stat) and os.WIFSIGNALED(int(stat.rpartition(")")[2].split()[49]))
+
+
+def was_killed(pid: int) -> bool:
+    """Whether a thread exits because of a signal. False if we cannot see it, or may not trace it."""
+    try:
+        return parse_killed(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
     except (OSError, ValueError, IndexError):
         return False
 

@@ -10,7 +10,10 @@ Other signals do not end a wait (callers.py says why), except that for a lock: i
 lock. Other operations are cancelled only when serving ends.
 
 A program that has exited cannot be killed any more, but its last close may still wait for data to be stored. It is released
-when the metadata service has been away for EXIT_GRACE_S.
+when the metadata service has been away for EXIT_GRACE_S, or at the next check if a signal ended it. The kernel sends no
+INTERRUPT for direct I/O either, so that check also looks for killed callers of those.
+
+Threads send the long answers to READ, because the kernel copies the data in the sender's system call.
 
 The driver does not own the mount. `serve` returns when the kernel closes the connection, that is after an unmount. `stop`
 unmounts first if it was given a function for that.
@@ -24,22 +27,24 @@ import functools
 import inspect
 import io
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from mmap import mmap
 from time import monotonic
 from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
 from keelfs.base import eager
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
+from keelfs.base.workers import Workers
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import Lane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
-from keelfs.fuseclient.kernel.callers import is_dying, is_exiting
+from keelfs.fuseclient.kernel.callers import is_dying, is_exiting, was_killed
 from keelfs.fuseclient.kernel.codec import ProtocolError
 from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
@@ -61,7 +66,12 @@ _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errn
 CHANGE_GRACE_S: Final = 2.0
 EXIT_GRACE_S: Final = 5.0
 _LOOK_AGAIN_S: Final = 0.25
-_PAGES_MAX_S: Final = 30.0  # as long as a read waits for its store
+_LOOK_FOR_EXITS_S: Final = 1.0
+_UNINTERRUPTED: Final = frozenset((Opcode.FLUSH, Opcode.READ, Opcode.WRITE))
+_PAGES_MAX_S: Final = 30.0
+#: From this size on, handing an answer to a thread takes less time than sending it.
+_LONG_ANSWER_BYTES: Final = 256 << 10
+_SENDERS_MAX: Final = 16
 _caller = functools.lru_cache(1024)(Caller)  # a program sends many requests
 _DECODERS: Final = codec.decoders(0)
 _write = os.write
@@ -123,7 +133,8 @@ class KernelDriver:
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
         self._to_repeat: set[int] = set()  # reads whose pages a drop has skipped
         self._notifier.blockers = self._blockers
-        self._closing: set[int] = set()  # flushes that were waiting at the last check
+        self._closing_s: dict[int, float] = {}  # flushes that wait, and when a check first saw them
+        self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
         self._watching_exits = False
         self._failures = 0
         self._malformed = 0
@@ -206,6 +217,10 @@ class KernelDriver:
         if futures:
             _, late = await asyncio.wait(futures, timeout=self._options.stop_grace_s)
             await cancel_all(late)
+        if self._senders is not None:
+            senders, self._senders = self._senders, None
+            senders.close()
+            await asyncio.to_thread(senders.join)  # the descriptor may be closed next
         await asyncio.to_thread(self._notifier.close)
         gone = self._port.nodes.clear()
         if gone:
@@ -302,9 +317,9 @@ class KernelDriver:
             self._complete(unique, pending)
             return
         self._pending[unique] = pending
-        if route.opcode == Opcode.FLUSH and not self._watching_exits:
+        if not self._watching_exits and route.opcode in _UNINTERRUPTED:
             self._watching_exits = True
-            self._loop.call_later(EXIT_GRACE_S, self._look_for_exits)
+            self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
         future.add_done_callback(functools.partial(self._on_done, unique))
 
     def _on_done(self, unique: int, future: asyncio.Future[Any]) -> None:
@@ -385,7 +400,12 @@ class KernelDriver:
                 _write(self._fd, reply)
             else:  # the data of a read
                 pieces: Any = reply if len(reply) <= _PIECES_MAX else [b"".join(reply)]  # type: ignore[arg-type]
-                self._totals.read_bytes += os.writev(self._fd, pieces) - p.OUT_HEADER_BYTES
+                size = sum(map(len, pieces))
+                if size < _LONG_ANSWER_BYTES or self._senders is None:
+                    os.writev(self._fd, pieces)
+                else:
+                    self._senders.send(_send_data, self._fd, pieces)
+                self._totals.read_bytes += size - p.OUT_HEADER_BYTES
         except OSError as failure:
             if route.undo is not None:
                 route.undo(self._port, ino, value)
@@ -495,16 +515,21 @@ class KernelDriver:
             self._meter.end(unique, monotonic(), None, code)
 
     def _look_for_exits(self) -> None:
-        """Answer the last close of programs that have exited, if the service is unreachable. Their data is stored later."""
-        waiting = {unique for unique, pending in self._pending.items() if pending.route.opcode == Opcode.FLUSH}
-        if self._port.operations.is_cut_off():
-            for unique in waiting & self._closing:
-                if is_exiting(self._pending[unique].pid):
-                    self._leave(unique, errno.EINTR)
-        self._closing = waiting
+        """Release the callers that the kernel cannot interrupt. Data that they have written is stored later."""
+        now_s, is_cut_off = monotonic(), self._port.operations.is_cut_off()
+        waiting = {unique: pending for unique, pending in self._pending.items() if pending.route.opcode in _UNINTERRUPTED}
+        seen_s, self._closing_s = self._closing_s, {}
+        for unique, (_, route, _, request, pid, _, _) in waiting.items():
+            if route.opcode == Opcode.FLUSH:
+                self._closing_s[unique] = since_s = seen_s.get(unique, now_s)
+                is_gone = was_killed(pid) or (is_cut_off and now_s - since_s >= EXIT_GRACE_S and is_exiting(pid))
+            else:
+                is_gone = bool(request.flags & os.O_DIRECT) and is_dying(pid)
+            if is_gone:
+                self._leave(unique, errno.EINTR)
         self._watching_exits = bool(waiting) and self._ended is not None and not self._ended.done()
         if self._watching_exits:
-            self._loop.call_later(EXIT_GRACE_S, self._look_for_exits)
+            self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
 
     def _on_destroy(self, header: codec.Header) -> None:
         os.write(self._fd, replies.done(header.unique))
@@ -517,6 +542,14 @@ class KernelDriver:
 def request_name(opcode: Opcode) -> str:
     """Its name in statistics."""
     return _SAME_AS.get(opcode, opcode).name.lower()
+
+
+def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
+    try:
+        os.writev(fd, pieces)
+    except OSError as failure:
+        if failure.errno != errno.ENOENT and failure.errno not in _GONE:  # the request was withdrawn, or the mount is gone
+            raise
 
 
 async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:

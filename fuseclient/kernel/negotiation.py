@@ -45,8 +45,9 @@ WANTED: Final = (
 class DriverOptions(NamedTuple):
     """Settings of the driver. The defaults are based on measurements."""
 
-    max_background: int = 64
-    congestion_threshold: int = 48
+    #: The kernel holds back further reads when so many wait. With few, readers that wait for the store would stop cached reads.
+    max_background: int = 8192
+    congestion_threshold: int = 6144
     adaptive_readdirplus: bool = True  # the kernel requests attributes only for directories whose entries are used
     turn_s: float = 0.001  # how long requests are read before other tasks get their turn
     stop_grace_s: float = 10.0

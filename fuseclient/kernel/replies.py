@@ -13,8 +13,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.base.buffers import Buffer
 from keelfs.client.attr import Attr, inode_flags_of
-from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, Buffer, DirItem, LockRange, Opened, StatFs
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, DirItem, LockRange, Opened, StatFs
 from keelfs.fuseclient.kernel import protocol as p
 
 _HEADER = p.OUT_HEADER.pack

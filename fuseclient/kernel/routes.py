@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.files.permission import keeps_set_id
@@ -26,7 +27,6 @@ from keelfs.client.operations import (
     FATTR_SIZE,
     OPEN_KILL_PRIV,
     AttrChanges,
-    Buffer,
     Caller,
     DirItem,
     LockRange,

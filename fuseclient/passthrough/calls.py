@@ -18,12 +18,13 @@ from functools import partial
 from typing import Final, TypeVar
 
 from keelfs.base.bounded import Recent
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.files.open_files import flags_of
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import AttrChanges, Buffer, Caller, DirItem, LockRange, Opened, Operations, OperationsWrapper
+from keelfs.client.operations import AttrChanges, Caller, DirItem, LockRange, Opened, Operations, OperationsWrapper
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN, Copies
 from keelfs.fuseclient.passthrough.copy import Copy
 from keelfs.protos import meta_pb2 as pb

@@ -63,6 +63,7 @@ class RecordingDriver(KernelDriver):
         super().__init__(connection.fd, operations, options, unmount=unmount, meter=meter)
         if not self._resends:
             self._read_into(connection.buffer)
+            self._senders = None  # a successor would know nothing of an answer that waited for its thread
         self._connection = connection
         self._caches = caches
         self._records = records

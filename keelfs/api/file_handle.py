@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 from typing import Final, Self
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import AttrChanges, Buffer, Caller
+from keelfs.client.operations import AttrChanges, Caller
 
 #: `read` and `write` ask the file system for this much at a time, as the kernel does.
 PIECE_BYTES: Final = 1 << 20

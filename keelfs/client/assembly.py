@@ -22,7 +22,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
-from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
@@ -70,6 +70,7 @@ class ClientConfig:
     cache_bytes: int = 10 << 30  # 0 = no cache on disk
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
+    store: StoreLimits = field(default_factory=StoreLimits)
     prefetch: bool = True  # warmup/learning.py
     consistency: str = "session"
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
@@ -243,6 +244,7 @@ async def _data_path(
             block_bytes=meta.settings.block_bytes,
             inline_bytes=meta.settings.inline_bytes,
             buffer_bytes=config.buffer_bytes,
+            store=config.store,
             codec=codec,
         )
     except ValueError as error:
@@ -263,7 +265,7 @@ async def _data_path(
         now_ns=meta.time.now_ns,
     )
     if isinstance(meta.router, Router):
-        meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
+        meta.router.journal.use(Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings))
     return data
 
 

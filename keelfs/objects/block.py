@@ -8,36 +8,37 @@
     footer       FOOTER below; its last field is the CRC32C of the trailer up to that field
 
 Integers are little-endian. The trailer identifies the block, so an object stored under the wrong name is refused. Readers
-refuse unknown flags. Writing a plain object does not copy the payload: `encode` returns parts.
-docs/internals/objects.md describes the
-format, too.
+refuse unknown flags. docs/internals/objects.md describes the format, too.
 
 Code that only moves objects needs no key: it uses `check`, `object_bytes_max` and `is_length`. Code that needs the payload uses
 the volume's Codec (codec.py). A reader with a data key accepts only objects that were encrypted with it.
 
 Checksums and keys do not stop a member of a cache group from forging an object. A block's digest in the metadata does: it is
-the SHA-256 of the object's hashes and trailer. The hashes are the SHA-256 of each stored segment. Anybody can compute them.
+the SHA-256 of the object's hashes and trailer. Each stored segment has a hash, of the kind that the footer names. Anybody can
+compute them.
 
-Only this module encodes and decodes the format. It does no I/O.
+Only this module encodes and decodes the format. It does no I/O, and the libraries that it calls release the interpreter lock.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
-import google_crc32c
+import anycrc
+from blake3 import blake3
+from crc32c import crc32c
 
+from keelfs.base import buffers
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError
 from keelfs.objects import cipher
 from keelfs.objects.cipher import TAG_BYTES, WRAPPED_BYTES, Cipher
 from keelfs.objects.compression import Compression, compress, decompress
-
-Buffer = bytes | bytearray | memoryview
 
 SEGMENT_BYTES: Final = 64 << 10
 BLOCK_BYTES_MAX: Final = 64 << 20
@@ -51,8 +52,8 @@ REFERENCE_BYTES: Final = 3000
 
 #: First half of the SHA-256 of the writing volume's uuid, slice, block.
 IDENTITY: Final = struct.Struct("<16sQI")
-#: The last bytes of an object of any version: magic, version, flags, log2 of the segment size, reserved, bytes of the stored
-#: segments, bytes of the payload, CRC32C.
+#: The last bytes of an object of any version: magic, version, flags, log2 of the segment size, kind of hash, bytes of the
+#: stored segments, bytes of the payload, CRC32C.
 FOOTER: Final = struct.Struct("<8sBBBBIII")
 _SEGMENT_LOG2: Final = 16
 _CRC_BYTES: Final = 4
@@ -63,8 +64,15 @@ _FLAGS: Final = {PLAIN_VERSION: (0,), ENCODED_VERSION: (1, 2, _ENCRYPTED, _ENCRY
 _SKIPPED: Final = 7
 #: Lengths are remembered for so many sizes, because a small read needs several.
 _SIZES_MAX: Final = 64
+#: By the footer's number. Version 0.2 wrote the first kind; the second takes less than half the time.
+_HASHES: Final[tuple[Callable[[Buffer], bytes], ...]] = (
+    lambda data: hashlib.sha256(data).digest(),
+    lambda data: blake3(data).digest(),
+)
+_WRITTEN_HASH: Final = 1
 
-_crc32c = google_crc32c.value
+#: The CRC of two pieces, from their CRCs and the length of the second.
+_combiner: Final[Callable[[], Callable[[int, int, int], int]]] = cache(lambda: anycrc.Model("CRC32C").combine)
 
 
 class BlockCorrupt(ClientError):
@@ -86,17 +94,21 @@ class Trailer(NamedTuple):
     starts: Sequence[int]  # the offset of each segment in the object, and then that of the trailer
     flags: int
     wrapped_key: bytes
+    hash_kind: int
+    encoded: bytes  # the trailer as it is stored
     cipher: Cipher | None = None
+
+
+class _Footer(NamedTuple):
+    flags: int
+    hash_kind: int
+    stored_bytes: int  # of the segments
+    trailer: bytes  # all of it, intact
 
 
 class Proof(NamedTuple):
     digest: bytes
     hashes: bytes
-
-
-def checksums_are_fast() -> bool:
-    """Whether CRC32C is computed in C; the pure Python fallback is a thousand times slower."""
-    return bool(google_crc32c.implementation == "c")
 
 
 # --- lengths ---
@@ -143,42 +155,55 @@ def is_length(length: int, payload_bytes: int, *, compressed: bool = False) -> b
     return length in (object_bytes(payload_bytes), object_bytes_max(payload_bytes))
 
 
-def stated_bytes(tail: bytes, payload_bytes: int) -> int:
+def stated_bytes(tail: Buffer, payload_bytes: int) -> int:
     """Length of an object according to the trailer at the end of `tail`. Raises BlockCorrupt."""
-    _, stored, trailer = _footer(tail, payload_bytes)
-    return stored + len(trailer)
+    footer = _footer(tail, payload_bytes)
+    return footer.stored_bytes + len(footer.trailer)
 
 
 # --- writing ---
 
 
 def encode(
-    payload: Buffer, block: BlockId, compression: Compression = Compression.NONE, data_key: bytes | None = None
-) -> Sequence[Buffer]:
-    """The parts of the object. Those of a plain one are the payload itself, and its trailer. Each call with a key gives other
-    bytes."""
+    payload: Buffer,
+    block: BlockId,
+    compression: Compression = Compression.NONE,
+    data_key: bytes | None = None,
+    room: memoryview | None = None,
+) -> memoryview:
+    """The object. Each call with a key gives other bytes. `room`: a buffer that begins with the payload, and has space for a
+    trailer after it. A plain object is then made there, without a copy."""
     size = len(payload)
     if size != block.size:
         raise ValueError(f"{block} has a payload of {size} bytes")
     if not 0 < size <= BLOCK_BYTES_MAX:
         raise ValueError(f"a block holds 1 to {BLOCK_BYTES_MAX} bytes, not {size}")
-    with memoryview(payload) as view:
-        segments: list[bytes | memoryview] = [view[at : at + SEGMENT_BYTES] for at in range(0, size, SEGMENT_BYTES)]
-    flags, wrapped_key = 0, b""
-    if compression is not Compression.NONE and _shrink(segments, compression):
-        flags = _METHODS.index(compression)
+    view = memoryview(payload)
+    segments: list[bytes | memoryview] = [view[at : at + SEGMENT_BYTES] for at in range(0, size, SEGMENT_BYTES)]
+    flags = _METHODS.index(compression) if compression is not Compression.NONE and _shrink(segments, compression) else 0
+    flags |= 0 if data_key is None else _ENCRYPTED
+    lengths = [len(segment) + (0 if data_key is None else TAG_BYTES) for segment in segments]
+    starts, wrapped_key = [0, *accumulate(lengths)], b""
+    is_in_place = room is not None and not flags
+    data = room if room is not None and is_in_place else buffers.allocate(starts[-1] + trailer_bytes(size, flags))
+    stored = [data[start:end] for start, end in pairwise(starts)]
     if data_key is not None:
-        flags |= _ENCRYPTED
         key = cipher.new_key()
-        wrapped_key, encrypt = cipher.wrap(data_key, key), _cipher(key, block, flags).encrypt
-        segments = [encrypt(number, segment) for number, segment in enumerate(segments)]
-    # The checksum function accepts only bytes objects. Copying a segment costs less than a quarter of its checksum, and avoids
-    # a copy of the whole block.
-    lengths = [len(segment) for segment in segments]
-    table = [_crc32c(bytes(segment)) for segment in segments] + (lengths if flags else [])
-    footer = FOOTER.pack(MAGIC, ENCODED_VERSION if flags else PLAIN_VERSION, flags, _SEGMENT_LOG2, 0, sum(lengths), size, 0)
+        wrapped_key, encrypt = cipher.wrap(data_key, key), _cipher(key, block, flags).encrypt_into
+        for number, segment in enumerate(segments):
+            encrypt(number, segment, stored[number])
+    elif flags:
+        for target, segment in zip(stored, segments, strict=True):
+            target[:] = segment
+    elif not is_in_place:
+        buffers.copy(data[:size], view)
+    table = [*map(crc32c, stored), *(lengths if flags else ())]
+    version = ENCODED_VERSION if flags else PLAIN_VERSION
+    footer = FOOTER.pack(MAGIC, version, flags, _SEGMENT_LOG2, _WRITTEN_HASH, starts[-1], size, 0)
     head = struct.pack(f"<{len(table)}I", *table) + wrapped_key + _identity(block) + footer[:-_CRC_BYTES]
-    return *(segments if flags else [payload]), head + _crc32c(head).to_bytes(_CRC_BYTES, "little")
+    end = starts[-1] + len(head) + _CRC_BYTES
+    data[starts[-1] : end] = head + crc32c(head).to_bytes(_CRC_BYTES, "little")
+    return data[:end].toreadonly()
 
 
 def _shrink(segments: list[bytes | memoryview], compression: Compression) -> bool:
@@ -200,34 +225,19 @@ def _shrink(segments: list[bytes | memoryview], compression: Compression) -> boo
 def check(data: Buffer, block: BlockId) -> None:
     """Verify the checksums and the identity of a whole object of any kind, without a key. This finds damage, but not forgery.
     Raises BlockCorrupt."""
-    trailer = _parse(_tail(data, block), block)
-    with memoryview(data) as view:
-        _require_length(view, trailer)
-        for number, (start, end) in enumerate(pairwise(trailer.starts)):
-            _checked(trailer, number, view[start:end])
-
-
-def split(data: Buffer, block: BlockId, data_key: bytes | None = None) -> list[bytes]:
-    """The verified segments of a whole object's payload. Raises BlockCorrupt."""
-    trailer = parse_trailer(_tail(data, block), block, data_key)
-    with memoryview(data) as view:
-        _require_length(view, trailer)
-        return verify(trailer, 0, view[: trailer.starts[-1]])
-
-
-def views(data: bytes, block: BlockId, data_key: bytes | None = None) -> Sequence[Buffer]:
-    """Like `split`, but plain segments are views of `data`: new memory for copies costs more than the checksums."""
-    trailer, view = parse_trailer(_tail(data, block), block, data_key), memoryview(data)
-    if trailer.flags:
-        return split(data, block, data_key)
+    trailer, view = _parse(data, block), memoryview(data)
     _require_length(view, trailer)
-    segments = [view[start:end] for start, end in pairwise(trailer.starts)]
-    for number, segment in enumerate(segments):
-        _checked(trailer, number, segment)
-    return segments
+    _check_run(trailer, 0, len(trailer.crcs), view[: trailer.starts[-1]])
 
 
-def parse_trailer(tail: bytes, block: BlockId, data_key: bytes | None = None) -> Trailer:
+def decode(data: Buffer, block: BlockId, data_key: bytes | None = None) -> memoryview:
+    """The verified payload of a whole object. That of a plain one is a view of `data`. Raises BlockCorrupt."""
+    trailer, view = parse_trailer(data, block, data_key), memoryview(data)
+    _require_length(view, trailer)
+    return verify(trailer, 0, len(trailer.crcs), view[: trailer.starts[-1]])
+
+
+def parse_trailer(tail: Buffer, block: BlockId, data_key: bytes | None = None) -> Trailer:
     """Parse the trailer at the end of `tail`. `data_key`: None if the block must be plain. Raises BlockCorrupt if the trailer
     is damaged, belongs to another block, or does not match the key."""
     trailer = _parse(tail, block)
@@ -262,87 +272,105 @@ def locate(tail: Buffer, size: int, first: int, count: int) -> tuple[int, int]:
     return sum(lengths[:first]), min(sum(lengths[first:]), count * (SEGMENT_BYTES + TAG_BYTES))
 
 
-def verify(trailer: Trailer, first: int, data: Buffer) -> list[bytes]:
-    """Verify `data`, which holds whole stored segments from number `first` on, and return their payload. Raises
-    BlockCorrupt."""
-    starts, segments = trailer.starts, []
-    payload_of = _decoded if trailer.flags else _checked
-    number, at = first, 0
-    with memoryview(data) as view:
-        while at < len(view):
-            if number >= len(trailer.crcs):
-                raise BlockCorrupt(f"the block has no segment {number}")
-            end = at + starts[number + 1] - starts[number]
-            segments.append(payload_of(trailer, number, view[at:end]))
-            number, at = number + 1, end
-    return segments
+def verify(trailer: Trailer, first: int, count: int, data: Buffer) -> memoryview:
+    """The payload of `count` stored segments from number `first` on, which are all of `data`. That of plain ones is a view of
+    `data`. Raises BlockCorrupt."""
+    view, (start, length) = memoryview(data), segment_range(trailer, first, count)
+    if len(view) != length:
+        raise BlockCorrupt(f"{len(view)} bytes instead of {length} at {start}")
+    if trailer.cipher is None:  # an authentication tag proves more than the checksum
+        _check_run(trailer, first, count, view)
+    return _payload(trailer, first, count, view)
 
 
 # --- digests ---
 
 
-def prove(parts: Sequence[Buffer], block: BlockId) -> Proof:
-    """The digest and the hashes of an object that is whole, or in the parts that `encode` returns. Raises BlockCorrupt."""
-    tail = _tail(parts[-1], block)
-    with memoryview(parts[0]) as view:
-        segments = parts[:-1] if len(parts) > 2 else [view[start:end] for start, end in pairwise(_parse(tail, block).starts)]
-        hashes = b"".join([hashlib.sha256(segment).digest() for segment in segments])
-    return Proof(digest_of(tail, hashes, block.size), hashes)
+def prove(data: Buffer, block: BlockId) -> Proof:
+    """The digest and the hashes of a whole object. Raises BlockCorrupt."""
+    trailer, view = _parse(data, block), memoryview(data)
+    hashed = _hash_function(trailer)
+    hashes = b"".join([hashed(view[start:end]) for start, end in pairwise(trailer.starts)])
+    return Proof(digest_of(trailer.encoded, hashes, block.size), hashes)
 
 
 def digest_of(tail: bytes, hashes: bytes, payload_bytes: int) -> bytes:
     """The digest of the object with these hashes, and with the trailer at the end of `tail`. Raises BlockCorrupt."""
-    return hashlib.sha256(hashes + _footer(tail, payload_bytes)[2]).digest()
+    return hashlib.sha256(hashes + _footer(tail, payload_bytes).trailer).digest()
 
 
 def plain_layout(tail: bytes, payload_bytes: int) -> Trailer | None:
     """All that `verify_by_hashes` needs of a plain object's trailer, which the digest has confirmed. None for other objects."""
-    return None if FOOTER.unpack_from(tail, len(tail) - FOOTER.size)[2] else _plain_layout(payload_bytes)
+    _, _, flags, _, hash_kind, *_ = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
+    return None if flags else Trailer(payload_bytes, (), _plain_starts(payload_bytes), 0, b"", hash_kind, b"")
 
 
-@lru_cache(_SIZES_MAX)
-def _plain_layout(size: int) -> Trailer:
-    return Trailer(size, (), (*range(0, size, SEGMENT_BYTES), size), 0, b"")
-
-
-def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, data: memoryview) -> list[Buffer]:
-    """The payload of `count` stored segments from number `first` on, with which `data` begins. The block's digest must have
-    confirmed the trailer and the hashes. Plain segments are views of `data`. Raises BlockCorrupt."""
-    starts, segments = trailer.starts, list["Buffer"]()
+def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, data: memoryview) -> memoryview:
+    """Like `verify`, but `data` only has to begin with the segments. The block's digest must have confirmed the trailer and the
+    hashes. Raises BlockCorrupt."""
+    starts, base, hashed = trailer.starts, trailer.starts[first], _hash_function(trailer)
     for number in range(first, first + count):
-        stored = data[starts[number] - starts[first] : starts[number + 1] - starts[first]]
-        if hashlib.sha256(stored).digest() != hashes[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]:
+        stored = data[starts[number] - base : starts[number + 1] - base]
+        if hashed(stored) != hashes[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]:
             raise BlockCorrupt(f"segment {number} does not match its hash")
-        segments.append(_decoded(trailer, number, stored) if trailer.flags else stored)
-    return segments
+    return _payload(trailer, first, count, data[: starts[first + count] - base])
+
+
+def _hash_function(trailer: Trailer) -> Callable[[Buffer], bytes]:
+    if trailer.hash_kind >= len(_HASHES):
+        raise BlockCorrupt(f"written by a newer KeelFS: its hashes are of kind {trailer.hash_kind}")
+    return _HASHES[trailer.hash_kind]
 
 
 # --- parts of an object ---
 
 
-def _checked(trailer: Trailer, number: int, stored: memoryview) -> bytes:
-    segment = bytes(stored)
-    if _crc32c(segment) != trailer.crcs[number]:
-        raise BlockCorrupt(f"segment {number} does not match its checksum")
-    return segment
+def _check_run(trailer: Trailer, first: int, count: int, stored: memoryview) -> None:
+    """One pass checks all segments, because each call gives up the interpreter lock and has to wait for it again."""
+    starts, crcs = trailer.starts, trailer.crcs
+    expected, end = crcs[first], min(first + count, len(crcs))
+    if end > first + 1:
+        combine = _combiner()
+        for number in range(first + 1, end):
+            expected = combine(expected, crcs[number], starts[number + 1] - starts[number])
+    if crc32c(stored) != expected:
+        for number in range(first, end):
+            if crc32c(stored[starts[number] - starts[first] : starts[number + 1] - starts[first]]) != crcs[number]:
+                raise BlockCorrupt(f"segment {number} does not match its checksum")
+        raise BlockCorrupt("the data has changed while it was checked")
 
 
-def _decoded(trailer: Trailer, number: int, stored: memoryview) -> bytes:
-    """An authentication tag proves more than the checksum, so only one of them is verified."""
-    segment = trailer.cipher.decrypt(number, stored) if trailer.cipher else _checked(trailer, number, stored)
+def _payload(trailer: Trailer, first: int, count: int, stored: memoryview) -> memoryview:
+    """Decrypt and decompress a run of segments."""
+    if not trailer.flags:
+        return stored
+    starts, base = trailer.starts, trailer.starts[first]
+    payload = buffers.allocate(min(count * SEGMENT_BYTES, trailer.payload_bytes - first * SEGMENT_BYTES))
+    for number, at in enumerate(range(0, len(payload), SEGMENT_BYTES), first):
+        _decode_into(
+            trailer, number, stored[starts[number] - base : starts[number + 1] - base], payload[at : at + SEGMENT_BYTES]
+        )
+    return payload.toreadonly()
+
+
+def _decode_into(trailer: Trailer, number: int, stored: memoryview, target: memoryview) -> None:
+    if trailer.cipher is not None:
+        decrypted = target[: len(stored) - TAG_BYTES]
+        if not trailer.cipher.decrypt_into(number, stored, decrypted):
+            _check_run(trailer, number, 1, stored)
+            raise BlockCorrupt(f"segment {number} matches its checksum, but fails authentication: the object has been changed")
+        if len(decrypted) == len(target):
+            return
+        stored = decrypted
+    segment = stored if len(stored) == len(target) else decompress(_METHODS[trailer.flags & ~_ENCRYPTED], stored, len(target))
     if segment is None:
-        _checked(trailer, number, stored)
-        raise BlockCorrupt(f"segment {number} matches its checksum, but fails authentication: the object has been changed")
-    size = min(SEGMENT_BYTES, trailer.payload_bytes - number * SEGMENT_BYTES)
-    if len(segment) != size:
-        segment = decompress(_METHODS[trailer.flags & ~_ENCRYPTED], segment, size)
-        if segment is None:
-            raise BlockCorrupt(f"segment {number} does not decompress to {size} bytes")
-    return segment
+        raise BlockCorrupt(f"segment {number} does not decompress to {len(target)} bytes")
+    target[:] = segment
 
 
-def _tail(data: Buffer, block: BlockId) -> bytes:
-    return bytes(data[-trailer_bytes_max(block.size) :])
+@lru_cache(_SIZES_MAX)
+def _plain_starts(size: int) -> Sequence[int]:
+    return *range(0, size, SEGMENT_BYTES), size
 
 
 def _require_length(data: memoryview, trailer: Trailer) -> None:
@@ -351,13 +379,13 @@ def _require_length(data: memoryview, trailer: Trailer) -> None:
         raise BlockCorrupt(f"the object has {len(data)} bytes, not {length}")
 
 
-def _parse(tail: bytes, block: BlockId) -> Trailer:
+def _parse(tail: Buffer, block: BlockId) -> Trailer:
     size, count = block.size, segment_count(block.size)
-    flags, stored, data = _footer(tail, size)
+    flags, hash_kind, stored, data = _footer(tail, size)
     identity_at = len(data) - FOOTER.size - IDENTITY.size
     if data[identity_at : -FOOTER.size] != _identity(block):
         raise BlockCorrupt(_foreign(data, identity_at, block))
-    starts, wrapped_key = [*range(0, size, SEGMENT_BYTES), size], b""
+    starts, wrapped_key = _plain_starts(size), b""
     if flags:
         lengths = struct.unpack_from(f"<{count}I", data, count * _CRC_BYTES)
         tag = TAG_BYTES if flags & _ENCRYPTED else 0
@@ -366,14 +394,14 @@ def _parse(tail: bytes, block: BlockId) -> Trailer:
         starts, wrapped_key = [0, *accumulate(lengths)], data[2 * count * _CRC_BYTES : identity_at]
     if starts[-1] != stored:
         raise BlockCorrupt(f"the segments are said to be {stored} bytes long, not {starts[-1]}")
-    return Trailer(size, struct.unpack_from(f"<{count}I", data), starts, flags, wrapped_key)
+    return Trailer(size, struct.unpack_from(f"<{count}I", data), starts, flags, wrapped_key, hash_kind, data)
 
 
-def _footer(tail: bytes, size: int) -> tuple[int, int, bytes]:
-    """The flags, the length of the stored segments, and the intact trailer of a payload of `size` bytes."""
+def _footer(tail: Buffer, size: int) -> _Footer:
+    """That of a payload of `size` bytes."""
     if len(tail) < FOOTER.size:
         raise BlockCorrupt(f"the trailer is {len(tail)} bytes long, not {trailer_bytes(size)}")
-    magic, version, flags, segment_log2, _, stored, raw, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
+    magic, version, flags, segment_log2, hash_kind, stored, raw, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
     if magic != MAGIC:
         raise BlockCorrupt("this is not a block, or its end is cut off: the magic number is missing")
     if version == REFERENCE_VERSION:
@@ -388,10 +416,10 @@ def _footer(tail: bytes, size: int) -> tuple[int, int, bytes]:
     if raw != size:
         raise BlockCorrupt(f"the payload is said to be {raw} bytes long, not {size}")
     length = trailer_bytes(size, flags)
-    data = tail[-length:]
-    if len(data) != length or _crc32c(data[:-_CRC_BYTES]) != crc:
+    data = bytes(tail[-length:])
+    if len(data) != length or crc32c(data[:-_CRC_BYTES]) != crc:
         raise BlockCorrupt("the trailer's checksum is wrong")
-    return flags, stored, data
+    return _Footer(flags, hash_kind, stored, data)
 
 
 def _cipher(key: bytes, block: BlockId, flags: int) -> Cipher:

@@ -58,3 +58,15 @@ class Cipher:
             return self._aead.decrypt(number.to_bytes(_NONCE_BYTES, "little"), data, self._context)
         except self._invalid:
             return None
+
+    def encrypt_into(self, number: int, data: bytes | memoryview, target: memoryview) -> None:
+        """Like `encrypt`, without the interpreter lock. `target` has the length of the result."""
+        self._aead.encrypt_into(number.to_bytes(_NONCE_BYTES, "little"), data, self._context, target)
+
+    def decrypt_into(self, number: int, data: memoryview, target: memoryview) -> bool:
+        """Like `decrypt`, without the interpreter lock. After False, `target` must not be used."""
+        try:
+            self._aead.decrypt_into(number.to_bytes(_NONCE_BYTES, "little"), data, self._context, target)
+        except self._invalid:
+            return False
+        return True

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.objects import block, inline
-from keelfs.objects.block import BlockCorrupt, BlockId, Buffer, Trailer
+from keelfs.objects.block import BlockCorrupt, BlockId, Trailer
 from keelfs.objects.compression import Compression
+
+
+class Segments(NamedTuple):
+    """A verified run of an object's segments."""
+
+    payload: memoryview
+    stored: Buffer
+    trailer: Trailer
 
 
 @dataclass(slots=True, eq=False)
@@ -32,25 +42,21 @@ class Codec:
         """Whether a block needs no key."""
         return self._key(block_id) is None
 
-    def encode(self, payload: Buffer, block_id: BlockId) -> Sequence[Buffer]:
-        """The parts of the object."""
+    def encode(self, payload: Buffer, block_id: BlockId, room: memoryview | None = None) -> memoryview:
+        """The object. `room`: see block.encode."""
         key = self._key(block_id)
         if key is None and self.is_encrypted:
             raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")
-        return block.encode(payload, block_id, self.compression or Compression.NONE, key)
+        return block.encode(payload, block_id, self.compression or Compression.NONE, key, room)
 
-    def split(self, data: Buffer, block_id: BlockId) -> list[bytes]:
-        """The verified segments of a whole object's payload."""
-        return block.split(data, block_id, self._key(block_id))
-
-    def views(self, data: bytes, block_id: BlockId) -> Sequence[Buffer]:
-        """The same; the segments may keep `data` alive."""
-        return block.views(data, block_id, self._key(block_id))
+    def decode(self, data: Buffer, block_id: BlockId) -> memoryview:
+        """The verified payload of a whole object. It may be a view of `data`."""
+        return block.decode(data, block_id, self._key(block_id))
 
     def holds(self, data: Buffer, block_id: BlockId, payload: Buffer) -> bool:
         """Whether a whole object is intact and has this payload."""
         try:
-            return b"".join(self.split(data, block_id)) == payload
+            return bytes(self.decode(data, block_id)) == bytes(payload)
         except BlockCorrupt:
             return False
 
@@ -61,12 +67,17 @@ class Codec:
         length = block.trailer_bytes_max(payload_bytes)
         return -length, length
 
-    def parse_trailer(self, tail: bytes, block_id: BlockId) -> Trailer:
+    def parse_trailer(self, tail: Buffer, block_id: BlockId) -> Trailer:
         return block.parse_trailer(tail, block_id, self._key(block_id))
 
     def read_range(
-        self, get: Callable[[int, int], bytes | None], block_id: BlockId, first: int, count: int, trailer: Trailer | None = None
-    ) -> tuple[list[bytes], Trailer] | None:
+        self,
+        get: Callable[[int, int], Buffer | None],
+        block_id: BlockId,
+        first: int,
+        count: int,
+        trailer: Trailer | None = None,
+    ) -> Segments | None:
         """Read and verify `count` segments from number `first` on, and the trailer unless it is known. `get` takes an offset
         and a length, like ObjectStore.get. Returns None if `get` does."""
         if trailer is None:
@@ -74,13 +85,8 @@ class Codec:
             if tail is None:
                 return None
             trailer = self.parse_trailer(tail, block_id)
-        start, length = block.segment_range(trailer, first, count)
-        data = get(start, length)
-        if data is None:
-            return None
-        if len(data) != length:
-            raise BlockCorrupt(f"{len(data)} bytes instead of {length} at {start}")
-        return block.verify(trailer, first, data), trailer
+        data = get(*block.segment_range(trailer, first, count))
+        return None if data is None else Segments(block.verify(trailer, first, count, data), data, trailer)
 
     def encode_inline(self, payload: bytes) -> bytes:
         """What a commit may carry into the metadata."""

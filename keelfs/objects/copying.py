@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import enum
-import threading
-import time
-from collections.abc import Callable
 
+from keelfs.base.rate import Pace
 from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
@@ -19,33 +17,6 @@ class Outcome(enum.Enum):
     THERE = "there"  # the target already had it
     MISSING = "missing"  # the source does not have it any more
     DAMAGED = "damaged"  # the source's copy is damaged; nothing was copied
-
-
-class Pace:
-    """Limits the total rate of all threads that use it, in bytes per second; 0 = unlimited."""
-
-    def __init__(
-        self,
-        bytes_per_s: int,
-        clock: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], None] = time.sleep,
-    ) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._clock = clock
-        self._sleep = sleep
-        self._free_s = 0.0  # when the rate allows further bytes
-        self._lock = threading.Lock()
-
-    def take(self, count: int) -> None:
-        """Wait until `count` bytes may be transferred."""
-        if not self._bytes_per_s:
-            return
-        with self._lock:
-            now_s = self._clock()
-            wait_s = max(self._free_s - now_s, 0.0)
-            self._free_s = now_s + wait_s + count / self._bytes_per_s
-        if wait_s:
-            self._sleep(wait_s)
 
 
 def copy_block(

@@ -98,12 +98,6 @@ class LocalDir:
         finally:
             os.close(fd)
 
-    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
-        """See NowaitReads."""
-        if _parent(key) not in self._known_dirs:
-            return -1  # not checked for symbolic links yet; the slow path does that
-        return read_file_nowait(f"{self._root}/{key}", offset, into)
-
     def size(self, key: str) -> int:
         fd = self._open(key)
         try:
@@ -289,23 +283,6 @@ def pread_nowait(fd: int, into: bytearray | memoryview, offset: int) -> int:
     if not hasattr(os, "RWF_NOWAIT"):  # conda builds Python for an old C library
         raise OSError(errno.EOPNOTSUPP, "this build of Python has no preadv2")
     return os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
-
-
-def read_file_nowait(path: str, offset: int, into: memoryview) -> int:
-    """Read from a file what the page cache holds. Returns the number of bytes, or -1 if the file has more of the range."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        try:
-            offset = _from_start(fd, offset)
-            got = pread_nowait(fd, into, offset)
-            # Short: the end of the file, or the end of what is in memory.
-            if got < len(into) and offset + got < os.fstat(fd).st_size:
-                return -1
-            return got
-        finally:
-            os.close(fd)
-    except OSError:
-        return -1
 
 
 def _from_start(fd: int, offset: int) -> int:

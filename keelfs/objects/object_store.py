@@ -11,6 +11,7 @@ import secrets
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -44,7 +45,7 @@ class ObjectMissing(ObjectStoreError):
 class ObjectExists(ObjectStoreError):
     """A store that replaces no objects has one with this name, and with the other contents in `found`."""
 
-    def __init__(self, key: str, found: bytes) -> None:
+    def __init__(self, key: str, found: Buffer) -> None:
         super().__init__(f"cannot write {key}: it exists with other contents", transient=False)
         self.found = found
 
@@ -91,12 +92,12 @@ class ObjectStore(Protocol):
     def url(self) -> str:
         """The store's location for messages, without secrets."""
 
-    def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+    def put(self, key: str, parts: Iterable[Buffer]) -> None:
         """Store the concatenation of `parts`, durably. Repeating this with the same bytes is harmless."""
 
-    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """Read the object, or `length` bytes of it from `offset` (fewer at its end). A negative offset counts from the end, as
-        in a slice of Python. Raises ObjectMissing."""
+        in a slice of Python. The result may be a view of a library's own buffer. Raises ObjectMissing."""
 
     def size(self, key: str) -> int:
         """Size of the object in bytes. Raises ObjectMissing."""
@@ -136,17 +137,8 @@ class Container(Protocol):
 class SecondCopies(Protocol):
     """Optional interface of stores that have two copies of their objects."""
 
-    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """Like `get`, but from another copy if there is one, because the data from `get` was damaged."""
-
-
-@runtime_checkable
-class NowaitReads(Protocol):
-    """Optional interface of stores on a local disk: reads from the page cache, on the event loop, without a thread."""
-
-    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
-        """Fill `into` from `offset`, and return the number of bytes (all, except at the object's end). Returns -1 if that would
-        wait, the object is missing, or anything else is wrong. Never raises."""
 
 
 @runtime_checkable
@@ -154,7 +146,7 @@ class InPlaceReads(Protocol):
     """Optional interface of stores that follow references (foreign/reference.py). Their `get` of a whole block follows one by
     itself; that of a range does not, because a foreign object has no trailer."""
 
-    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> bytes | None:
+    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
         """Bytes of a block's payload, or None if its object is not a reference. Without `look`, only if that is known."""
 
 

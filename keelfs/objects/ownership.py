@@ -80,7 +80,7 @@ def read(store: ObjectStore, prefix: str) -> Owner | None:
     except ObjectMissing:
         return None
     try:
-        found = json.loads(raw)
+        found = json.loads(bytes(raw))
         cluster, volume, name, admins, host = (str(found[field]) for field in ("cluster", "volume", "name", "admins", "host"))
         next_slice = min(max(int(found.get("next_slice", 0)), 0), 1 << ORIGIN_SHIFT)
         return Owner(cluster, volume, name, admins, host, int(found["since_s"]), next_slice)

@@ -26,12 +26,13 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
 from keelfs.objects.layout import payload_bytes
-from keelfs.objects.object_store import NowaitReads, ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError
 
 Answer = TypeVar("Answer")
 
@@ -50,7 +51,6 @@ class Tier:
         self.url = url
         self._opener = opener
         self._opened: ObjectStore | None = None
-        self.nowait: NowaitReads | None = None  # the same store, if it supports this
         self._lock = threading.Lock()
         self.avoid_until_s = 0.0
 
@@ -59,8 +59,7 @@ class Tier:
         if self._opened is None:
             with self._lock:
                 if self._opened is None:
-                    self._opened = opened = self._opener()
-                    self.nowait = opened if isinstance(opened, NowaitReads) else None
+                    self._opened = self._opener()
         return self._opened
 
     @property
@@ -69,7 +68,7 @@ class Tier:
 
 
 class TieredStore:
-    """See the module docstring. An ObjectStore, with NowaitReads and SecondCopies. `block_of` returns the block that an object
+    """See the module docstring. An ObjectStore, with SecondCopies. `block_of` returns the block that an object
     must hold, or raises ValueError; it is needed to verify copies. `clock`: monotonic seconds."""
 
     def __init__(
@@ -97,13 +96,13 @@ class TieredStore:
 
     # --- reading ---
 
-    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         data, tier = self._either(key, self._order(), lambda store: store.get(key, offset, length))
         if tier is self._source:
             self._copy(key, data if not offset and length is None else None, replace=False)
         return data
 
-    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """See SecondCopies."""
         data, tier = self._either(key, self._order()[::-1], lambda store: store.get(key, offset, length))
         if tier is self._source:
@@ -112,11 +111,6 @@ class TieredStore:
 
     def size(self, key: str) -> int:
         return self._either(key, self._order(), lambda store: store.size(key))[0]
-
-    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
-        """See NowaitReads."""
-        nowait = self._target.nowait
-        return nowait.read_nowait(key, offset, into) if nowait is not None else -1
 
     def _order(self) -> tuple[Tier, Tier]:
         now_s = self._clock()
@@ -139,7 +133,7 @@ class TieredStore:
 
     # --- copying to the target ---
 
-    def _copy(self, key: str, data: bytes | None, *, replace: bool) -> None:
+    def _copy(self, key: str, data: Buffer | None, *, replace: bool) -> None:
         """Copy a block to the target in the background, unless too many are being copied."""
         size = payload_bytes(key)
         with self._lock:
@@ -151,7 +145,7 @@ class TieredStore:
         except RuntimeError:  # closed
             self._copying.discard(key)
 
-    def _copy_now(self, key: str, size: int, data: bytes | None, replace: bool) -> None:
+    def _copy_now(self, key: str, size: int, data: Buffer | None, replace: bool) -> None:
         try:
             target = self._target.store()
             if not replace and holds(target, key, size):

@@ -17,7 +17,7 @@ import struct
 import zlib
 from typing import Final, NamedTuple
 
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.core.chain import DIGEST_BYTES, NO_DIGEST
 from keelfs.metaserver.errors import MetaserverError
@@ -85,7 +85,7 @@ def pack_segment(base: Point) -> bytes:
 
 
 def _crc(data: bytes) -> bytes:
-    return int(google_crc32c.value(data)).to_bytes(_CRC, "little")
+    return crc32c(data).to_bytes(_CRC, "little")
 
 
 def parse_segment(head: bytes) -> Point:
@@ -93,7 +93,7 @@ def parse_segment(head: bytes) -> Point:
     if len(head) != _SEGMENT.size:
         raise Damaged("the header of the file is incomplete")
     magic, version, index, digest, crc = _SEGMENT.unpack(head)
-    if magic != _SEGMENT_MAGIC or crc != google_crc32c.value(head[:-_CRC]):
+    if magic != _SEGMENT_MAGIC or crc != crc32c(head[:-_CRC]):
         raise Damaged("the header of the file is damaged")
     if version != VERSION:
         advice = "use the release that wrote it, or remove the directory `changelog` to lose its records"
@@ -106,7 +106,7 @@ def pack(raw: bytes, records: int, history: bytes, first: int, last_ns: int, bef
     body, deflated = deflate(raw)
     flags = _DEFLATED if deflated else 0
     sizes = (len(raw), len(body), len(history), records)
-    body_crc = google_crc32c.value(body)
+    body_crc = crc32c(body)
     head = _BLOCK.pack(_BLOCK_MAGIC, flags, *sizes, first, after.index, last_ns, before, after.digest, body_crc, 0)[:-_CRC]
     return b"".join((head, _crc(head + history), history, body))
 
@@ -131,7 +131,7 @@ def check(head: bytes, history: bytes) -> None:
 
 def check_body(block: BlockHeader, body: bytes) -> None:
     """Verify a block's body. Raises Damaged."""
-    if len(body) != block.stored or google_crc32c.value(body) != block.body_crc:
+    if len(body) != block.stored or crc32c(body) != block.body_crc:
         raise Damaged(f"the records from {block.first} to {block.after.index} are damaged")
 
 

@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
 
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import ImageMeta
@@ -61,7 +61,6 @@ _TOTALS: Final = struct.Struct("<QQ")  # chunks, their bytes
 _SMALLEST: Final = _PREFIX.size + _CRC.size + _CHUNK.size + _TOTALS.size + CHECKSUM_BYTES
 
 _NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:-[0-9a-f]{64})?(\.image\.new|\.image|\.part)", re.ASCII)
-_extend: Final = google_crc32c.extend
 
 
 class ImageDamaged(ReplicationError):
@@ -258,7 +257,7 @@ class ImageReader:
             raise ImageDamaged(self._path, 0, "no state image begins")
         body = self._take(length)
         offset = self._at
-        if _CRC.unpack(self._take(_CRC.size))[0] != _extend(_extend(0, _PREFIX.pack(magic, version, length)), body):
+        if _CRC.unpack(self._take(_CRC.size))[0] != crc32c(body, crc32c(_PREFIX.pack(magic, version, length))):
             raise ImageDamaged(self._path, offset, "the header is damaged")
         if version != _VERSION:
             raise ImageDamaged(self._path, len(_MAGIC), f"a state image of version {version}, this release reads {_VERSION},")
@@ -362,7 +361,7 @@ class IncomingImage:
 
 
 def _chunk_crc(offset: int, data: bytes) -> int:
-    return int(_extend(_extend(0, _CHUNK_CHECKED.pack(offset, len(data))), data))
+    return crc32c(data, crc32c(_CHUNK_CHECKED.pack(offset, len(data))))
 
 
 def _chunk_head(offset: int, data: bytes) -> bytes:
@@ -376,7 +375,7 @@ def _encode_header(header: ImageHeader) -> bytes:
     if len(body) > _BODY_MAX or max(map(len, fields[:2])) > _TEXT_MAX or len(header.digest) > _DIGEST_MAX:
         raise ValueError(f"a header of {len(body)} bytes")
     prefix = _PREFIX.pack(_MAGIC, _VERSION, len(body))
-    return prefix + body + _CRC.pack(_extend(_extend(0, prefix), body))
+    return prefix + body + _CRC.pack(crc32c(body, crc32c(prefix)))
 
 
 def _decode_header(body: bytes) -> ImageHeader:

@@ -18,7 +18,7 @@ import os
 import struct
 from dataclasses import dataclass
 
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.raft import membership as members
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
@@ -93,12 +93,12 @@ def _encode(value: Base) -> bytes:
     body = fields + membership + its_membership
     if len(body) + _CRC.size > _SIZE_MAX:
         raise ValueError(f"a membership of {len(body)} bytes is too large")
-    return body + _CRC.pack(google_crc32c.value(body))
+    return body + _CRC.pack(crc32c(body))
 
 
 def _decode(data: bytes, path: str) -> Base:
     body = data[: -_CRC.size]
-    if len(body) >= _FIELDS.size and _CRC.unpack(data[-_CRC.size :])[0] == google_crc32c.value(body):
+    if len(body) >= _FIELDS.size and _CRC.unpack(data[-_CRC.size :])[0] == crc32c(body):
         magic, set_at, length, index, term, its_set_at, its_length = _FIELDS.unpack_from(body)
         middle = _FIELDS.size + length
         if magic == _MAGIC and middle + its_length == len(body):

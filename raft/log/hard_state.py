@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable
 from typing import NamedTuple
 
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.raft.errors import LogCorrupt, Stopped
 from keelfs.raft.log.atomic_file import load
@@ -77,12 +77,12 @@ def _encode(state: HardState) -> bytes:
     if len(vote) > VOTE_MAX:
         raise ValueError(f"a node id of {len(vote)} bytes is too long, the limit is {VOTE_MAX}")
     fields = _FIELDS.pack(_MAGIC, state.term, len(vote), vote)
-    return fields + _CRC.pack(google_crc32c.value(fields))
+    return fields + _CRC.pack(crc32c(fields))
 
 
 def _decode(data: bytes, path: str) -> HardState:
     fields = data[: _FIELDS.size]
-    if len(data) == _FIELDS.size + _CRC.size and _CRC.unpack(data[_FIELDS.size :])[0] == google_crc32c.value(fields):
+    if len(data) == _FIELDS.size + _CRC.size and _CRC.unpack(data[_FIELDS.size :])[0] == crc32c(fields):
         magic, term, length, vote = _FIELDS.unpack(fields)
         if magic == _MAGIC:
             return HardState(term, vote[:length].decode())

@@ -16,7 +16,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-import google_crc32c
+from crc32c import crc32c
 
 PAYLOAD_MAX = 16 << 20
 HEADER_SIZE = 32
@@ -34,7 +34,6 @@ _PREFIX = struct.Struct("<II")  # tag, crc
 _BODY = struct.Struct("<IIQQ")  # payload length, kind and position, index, term
 _HEADER = struct.Struct("<IIIIQQ")
 _PADDING = tuple(bytes(n) for n in range(ALIGNMENT))
-_extend = google_crc32c.extend
 
 
 class Entry(NamedTuple):
@@ -90,7 +89,7 @@ def encode_batch(tag: int, entries: Sequence[Entry], durable: int) -> tuple[byte
         length = len(payload)
         padding = _PADDING[-length & 7]
         body = _BODY.pack(length, kind << _KIND_SHIFT | (index - durable), index, term)
-        parts += (_PREFIX.pack(tag, _extend(_extend(tag, body), payload)), body, payload, padding)
+        parts += (_PREFIX.pack(tag, crc32c(payload, crc32c(body, tag))), body, payload, padding)
         offsets.append(at)
         at += HEADER_SIZE + length + len(padding)
     return b"".join(parts), offsets
@@ -112,7 +111,7 @@ def payload_at(buffer: bytes, at: int, tag: int, header: Header) -> bytes | None
     start = at + HEADER_SIZE
     stop = start + header.length
     end = at + header.size
-    if len(buffer) < end or _extend(tag, buffer[at + _PREFIX.size : stop]) != header.crc:
+    if len(buffer) < end or crc32c(buffer[at + _PREFIX.size : stop], tag) != header.crc:
         return None
     return buffer[start:stop] if buffer[stop:end] == _PADDING[end - stop] else None
 
@@ -134,7 +133,7 @@ def run_of_records(buffer: bytes, tag: int, index: int, count_max: int, term: in
             break
         if not 0 < word & POSITION_MAX <= number or (kind := word >> _KIND_SHIFT) not in KINDS:
             break
-        if _extend(tag, buffer[at + 8 : stop]) != crc or buffer[stop:end] != _PADDING[end - stop]:
+        if crc32c(buffer[at + 8 : stop], tag) != crc or buffer[stop:end] != _PADDING[end - stop]:
             break
         if its_term != term:
             term = its_term

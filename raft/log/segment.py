@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.disk import Disk
@@ -50,7 +50,7 @@ class SegmentHeader:
     @cached_property
     def tag(self) -> int:
         """Opens this segment's records and seeds their CRC. Never 0, so zeros are never a record."""
-        return google_crc32c.value(_IDENTITY.pack(self.owner, self.sequence, self.base)) or 1
+        return crc32c(_IDENTITY.pack(self.owner, self.sequence, self.base)) or 1
 
     @property
     def name(self) -> str:
@@ -60,14 +60,14 @@ class SegmentHeader:
         flags = _FLAG_START if self.start else 0
         fields = _FIELDS.pack(_MAGIC, VERSION, flags, self.owner, self.sequence, self.base, self.term_before)
         page = fields.ljust(FIRST_RECORD - _CRC.size, b"\0")
-        return page + _CRC.pack(google_crc32c.value(page))
+        return page + _CRC.pack(crc32c(page))
 
     @classmethod
     def decode(cls, page: bytes, path: str) -> SegmentHeader:
         if len(page) < FIRST_RECORD:
             raise LogCorrupt(f"{path}: shorter than a segment's header; restore the file or the node from a good copy")
         magic, version, flags, owner, sequence, base, term_before = _FIELDS.unpack_from(page)
-        if magic != _MAGIC or _CRC.unpack_from(page, FIRST_RECORD - _CRC.size)[0] != google_crc32c.value(page[: -_CRC.size]):
+        if magic != _MAGIC or _CRC.unpack_from(page, FIRST_RECORD - _CRC.size)[0] != crc32c(page[: -_CRC.size]):
             raise LogCorrupt(
                 f"{path}: offset 0: the segment's header is damaged; restore the file or the node from a good copy"
             )

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.log import get_logger
@@ -138,13 +138,13 @@ def _encode(start: int, peers: dict[str, Memory]) -> bytes:
         for name, known in peers.items()
     }
     text = json.dumps({"start": start, "peers": facts}, indent=1).encode() + b"\n"
-    return b"%s %08x\n" % (_MAGIC, google_crc32c.value(text)) + text
+    return b"%s %08x\n" % (_MAGIC, crc32c(text)) + text
 
 
 def _decode(data: bytes, path: str) -> tuple[int, dict[str, Memory]]:
     head, _, text = data.partition(b"\n")
     try:
-        if head != b"%s %08x" % (_MAGIC, google_crc32c.value(text)):
+        if head != b"%s %08x" % (_MAGIC, crc32c(text)):
             raise ValueError("it does not match its checksum")
         fields = json.loads(text)
         return _number(fields["start"]), {_name(name): _memory(known) for name, known in fields["peers"].items()}

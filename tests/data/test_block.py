@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 
-import google_crc32c
 import pytest
+from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -78,7 +78,7 @@ def test_unknown_flags_are_refused() -> None:
     at = len(data) - block.FOOTER.size + len(block.MAGIC) + 1
     data[at] = 1
     body = bytes(data[5:-4])
-    data[-4:] = google_crc32c.value(body).to_bytes(4, "little")
+    data[-4:] = crc32c(body).to_bytes(4, "little")
     with pytest.raises(BlockCorrupt, match="newer"):
         block.split(bytes(data), _block(5))
 

@@ -7,8 +7,9 @@ import threading
 
 import pytest
 
+from keelfs.base.rate import Pace
 from keelfs.objects import block
-from keelfs.objects.copying import Outcome, Pace, copy_block
+from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size, object_key
 from keelfs.objects.object_store import ObjectStoreError

@@ -6,18 +6,19 @@ import random
 import struct
 from itertools import pairwise
 
-import google_crc32c
 import lz4.block
 import pytest
 import zstandard
+from crc32c import crc32c
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
 
+from keelfs.base.rate import Pace
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
 from keelfs.objects.codec import Codec
 from keelfs.objects.compression import Compression, decompress
-from keelfs.objects.copying import Outcome, Pace, copy_block
+from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.inventory import Inventory
 from tests.contracts.memory_store import MemoryStore
 
@@ -44,10 +45,10 @@ def with_checksums(data: bytes | bytearray, wanted: BlockId) -> bytes:
     starts = [0]
     for one in struct.unpack_from(f"<{count}I", trailer, 4 * count):
         starts.append(starts[-1] + one)
-    struct.pack_into(f"<{count}I", trailer, 0, *(google_crc32c.value(body[start:end]) for start, end in pairwise(starts)))
+    struct.pack_into(f"<{count}I", trailer, 0, *(crc32c(body[start:end]) for start, end in pairwise(starts)))
     identity = slice(-block.FOOTER.size - block.IDENTITY.size, -block.FOOTER.size)
     trailer[identity] = b"".join(block.encode(bytes(wanted.size), wanted))[identity]
-    trailer[-4:] = google_crc32c.value(bytes(trailer[:-4])).to_bytes(4, "little")
+    trailer[-4:] = crc32c(bytes(trailer[:-4])).to_bytes(4, "little")
     block.check(body + trailer, wanted)  # so only the key can tell
     return body + trailer
 
@@ -77,7 +78,7 @@ def test_the_documented_format_can_be_read_with_the_libraries_alone() -> None:
     data, size = stored(TEXT[:1000], Compression.LZ4), 1000
     footer, identity, wrapped, table = data[-24:], data[-52:-24], data[-92:-52], data[-100:-92]
     crc, length = struct.unpack("<II", table)
-    assert (footer[:12], crc, length) == (b"KEELBLK\n\3\5\x10\0", google_crc32c.value(data[:-100]), len(data) - 100)
+    assert (footer[:12], crc, length) == (b"KEELBLK\n\3\5\x10\0", crc32c(data[:-100]), len(data) - 100)
     packed = AESGCM(aes_key_unwrap(KEY, wrapped)).decrypt(bytes(12), data[:length], identity + struct.pack("<IB", size, 5))
     assert lz4.block.decompress(packed, uncompressed_size=size) == TEXT[:size]
 

@@ -15,9 +15,9 @@ from keelfs.admin.stores import mirror_copying, mirror_store
 from keelfs.admin.stores.mirror_copying import MirrorCopier, Replacement
 from keelfs.admin.stores.mirror_store import claim
 from keelfs.base.errors import ClientError
+from keelfs.base.rate import Pace
 from keelfs.objects import block, ownership, sharing
 from keelfs.objects.block import BlockId
-from keelfs.objects.copying import Pace
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError

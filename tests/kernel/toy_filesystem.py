@@ -16,19 +16,10 @@ import time
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.operations import (
-    OPEN_KILL_PRIV,
-    AttrChanges,
-    Buffer,
-    Caller,
-    DirItem,
-    KernelCache,
-    LockRange,
-    Opened,
-    StatFs,
-)
+from keelfs.client.operations import OPEN_KILL_PRIV, AttrChanges, Caller, DirItem, KernelCache, LockRange, Opened, StatFs
 from keelfs.protos.attr_layout import ATTR
 
 ROOT = 77  # not the kernel's 1, so that forgotten translations show

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-import google_crc32c
 import pytest
+from crc32c import crc32c
 from faulty_disk import FaultyDisk, InlineHousekeeper, MemoryFile
 
 from keelfs.raft.errors import LogCorrupt
@@ -172,7 +172,7 @@ def test_a_newer_format_is_named_as_such() -> None:
     page = bytearray(header.encode())
     assert SegmentHeader.decode(bytes(page), "x") == header
     page[8] = 9
-    page[-4:] = google_crc32c.value(bytes(page[:-4])).to_bytes(4, "little")
+    page[-4:] = crc32c(bytes(page[:-4])).to_bytes(4, "little")
     with pytest.raises(LogCorrupt, match="format version 9"):
         SegmentHeader.decode(bytes(page), "x")
 

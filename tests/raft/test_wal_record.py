@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 
-import google_crc32c
+from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -94,7 +94,7 @@ def test_the_bytes_of_a_command_are_those_that_the_first_version_wrote() -> None
     """Logs of single nodes were written before records had kinds."""
     payload, tag = b"as ever", 0x12345678
     body = struct.pack("<IIQQ", len(payload), 1 << 24 | 2, 8, 3)
-    crc = google_crc32c.extend(google_crc32c.extend(tag, body), payload)
+    crc = crc32c(payload, crc32c(body, tag))
     buffer, offsets = encode_batch(tag, [Entry(8, 3, payload)], 6)
     assert buffer == struct.pack("<II", tag, crc) + body + payload + b"\0"
     assert offsets == [0]

@@ -88,7 +88,7 @@ def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     for key in [info.key for info in store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")]:
         match = _KEY.fullmatch(key)
         if match is not None and match[3] == _COMPLETE:
-            facts = _facts(store.get(key))
+            facts = _facts(bytes(store.get(key)))
             if facts is not None and (facts.prefix, facts.name) == (match[1], match[2]):
                 found.append(facts)
     found.sort(key=lambda one: (one.number, one.created_s, one.name))
@@ -107,7 +107,7 @@ def _facts(raw: bytes) -> Backup | None:
 def read(store: ObjectStore, backup: Backup) -> Iterator[bytes]:
     """The dump, part by part. Raises ObjectStoreError."""
     for number in range(backup.parts):
-        yield store.get(f"{backup.start}{number}")
+        yield bytes(store.get(f"{backup.start}{number}"))
 
 
 def prune(store: ObjectStore, prefix: str, keep: int) -> list[Backup]:

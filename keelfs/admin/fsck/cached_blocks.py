@@ -53,7 +53,7 @@ def _is_intact(directory: Path, names: ObjectNames, name: str) -> bool:
     try:
         data, length = memoryview((directory / name).read_bytes()), block.hashes_bytes(size)
         block.check(data[:-length], names.block(key))
-        return block.prove((data[:-length],), names.block(key)).hashes == data[-length:]
+        return block.prove(data[:-length], names.block(key)).hashes == data[-length:]
     except (OSError, block.BlockCorrupt):
         return False
 

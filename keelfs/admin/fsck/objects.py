@@ -145,13 +145,13 @@ def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = r
 
 def _has_digest(data: bytes, block_id: BlockId, digest: bytes) -> bool:
     """For an intact object. An honest writer commits no digest for a reference."""
-    return reference.parse(data, block_id) is None and block.prove((data,), block_id).digest == digest
+    return reference.parse(data, block_id) is None and block.prove(data, block_id).digest == digest
 
 
 def _get(store: ObjectStore, key: str) -> bytes:
     for left in reversed(range(_TRIES)):
         try:
-            return store.get(key)
+            return bytes(store.get(key))
         except ObjectStoreError as error:
             if not error.transient or not left:
                 raise

@@ -201,7 +201,7 @@ def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findi
     keyring = Keyring(settings, keys)
     keyring.unlock()
     keyed = keyring.codec
-    return lambda data, block: (keyed.is_plain(block) and reference.parse(data, block)) or keyed.split(data, block)
+    return lambda data, block: (keyed.is_plain(block) and reference.parse(data, block)) or keyed.decode(data, block)
 
 
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:

@@ -18,8 +18,11 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.tasks import in_daemon_thread
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
+from keelfs.client.blocks.store_tier import StoreTier
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.delete_worker import delete_slices
 from keelfs.client.data.keyring import Keyring
@@ -90,7 +93,7 @@ class _Bucket:
     def __init__(self, url: str) -> None:
         self._url = url
         self.threads = ThreadPoolExecutor(4, thread_name_prefix="bucket")
-        self.read_threads = ThreadPoolExecutor(_READ_THREADS, thread_name_prefix="fetch")
+        self.read_threads = Workers("fetch", _READ_THREADS)
         self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
         self.limits = _Cached(self._require_limits, self.threads)
         self._opened: S3Store | None = None
@@ -178,12 +181,15 @@ class _Volume:
             await self._require_key()
             store = await self._store.get()
             if self._source is None:
-                memory, threads = BlockMemory(_MEMORY_BYTES), self._read[0].read_threads
-                self._source = BlockSource(store, self._reading, memory, None, threads, LoopClock())
+                # Without retries: the mount makes them.
+                requests = StoreRequests(self._read[0].read_threads, LoopClock(), at_once=_READ_THREADS, timeout_s=0)
+                self._source = BlockSource(
+                    StoreTier(store, self._reading, requests), self._reading, BlockMemory(3 * _MEMORY_BYTES)
+                )
                 asyncio.get_running_loop().call_later(_FRESH_S, self._free_memory)
             # As in a pack: the whole block is fetched only if it is read often.
             part = Extent(0, length, block.slice, start, block.size, False)
-            return b"".join(await self._source.read(BlockRef(*block), start, length, part, whole=True))
+            return b"".join(await self._source.read(BlockRef(*block), start, length, part, unit=self._settings.block_bytes))
 
     async def inline(self, stored: bytes) -> bytes:
         with _errors():
@@ -203,12 +209,10 @@ class _Volume:
 
     @cached_property
     def _reading(self) -> DataSettings:
-        """Without retries: the mount makes them."""
         names = self._names
         return DataSettings(
             names.prefix,
             self._settings.block_bytes,
-            read_deadline_s=0,
             origins=names.origins,
             uuid=names.uuid,
             codec=self._keyring.codec,

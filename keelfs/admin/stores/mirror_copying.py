@@ -32,12 +32,13 @@ from keelfs.admin.stores.garbage import needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.cluster import chosen
 from keelfs.core.cluster.chosen import Part
 from keelfs.objects import garbage, ownership, sharing
 from keelfs.objects.block import BlockId
-from keelfs.objects.copying import Outcome, Pace, copy_block
+from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size

@@ -91,7 +91,7 @@ def note_prefixes(store: ObjectStore, held: Mapping[str, str]) -> None:
 def _read(store: ObjectStore) -> tuple[str, dict[str, str]] | None:
     """The mirror that owns the store, and its prefixes; None if no mirror owns it."""
     try:
-        found = json.loads(store.get(NOTE))
+        found = json.loads(bytes(store.get(NOTE)))
         return str(found["mirror"]), {str(prefix): str(url) for prefix, url in found["prefixes"].items()}
     except ObjectMissing:
         return None

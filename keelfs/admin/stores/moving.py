@@ -24,8 +24,8 @@ from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.rate import Pace
 from keelfs.objects import sharing
-from keelfs.objects.copying import Pace
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import make_store, open_store
 from keelfs.objects.volume_settings import VolumeSettings

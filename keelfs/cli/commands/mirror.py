@@ -222,7 +222,7 @@ def copy(
 ) -> None:
     """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
     from keelfs.admin.stores.mirror_copying import MirrorCopier
-    from keelfs.objects.copying import Pace
+    from keelfs.base.rate import Pace
     from keelfs.objects.object_store import store_errors
 
     configure_logs("info" if follow else "warning", settings().log_format, None)

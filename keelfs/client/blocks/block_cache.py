@@ -16,6 +16,7 @@ Rules
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import os
@@ -26,14 +27,18 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
-from keelfs.objects.local_dir import read_file_nowait, write_all
+from keelfs.base.workers import Workers
+from keelfs.objects.local_dir import write_all
 
 Parts = Sequence[bytes | bytearray | memoryview]
 
 _TEMP_PREFIX: Final = ".tmp-"
+T = TypeVar("T")
+_PIECES: Final = ".pieces"
 _TEMP_STALE_S: Final = 3600
 _TOUCH_S: Final = 60.0
 _RESCAN_S: Final = 600.0
@@ -86,6 +91,7 @@ class BlockCache:
         self._queue: queue.SimpleQueue[tuple[str, Parts, int] | threading.Event | None] = queue.SimpleQueue()
         self.hits = self.misses = self.dropped = self.evictions = 0
         self.refusals = 0  # blocks that could not be written
+        self._workers = Workers("disk", 16)
         self._scan()
         self._thread = threading.Thread(target=self._work, name="block-cache", daemon=True)
         self._thread.start()
@@ -117,14 +123,21 @@ class BlockCache:
         self._used_now(path, size)
         return data
 
-    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
-        """See NowaitReads in object_store.py."""
-        path = f"{self._root}/{key}"
-        got = read_file_nowait(path, offset, into)
-        if got > 0:
-            self.hits += 1
-            self._used_now(path, 0)
-        return got
+    def run(self, key: str, work: Callable[[BlockCache], T]) -> asyncio.Future[T | None]:
+        """Call `work` in a thread of the disk that holds `key`. The result is None if that disk is out of service or does not
+        answer in time. Exceptions of `work` are passed on. This is the only way in which the event loop uses a disk."""
+        return self._workers.run(work, self)
+
+    def read_pieces(self, key: str, offset: int, length: int) -> bytes | None:
+        """Like `read`, from what `put_pieces` has written. Other bytes are zeros."""
+        return self.read(key + _PIECES, offset, length)
+
+    def put_pieces(self, key: str, pieces: Sequence[tuple[int, Buffer]]) -> bool:
+        """Cache parts of an object, each at its offset. The first is the object's end. Returns whether there was room."""
+        data = bytearray(self.read(key + _PIECES) or bytes(pieces[0][0] + len(pieces[0][1])))
+        for offset, piece in pieces:
+            data[offset : offset + len(piece)] = piece
+        return self.put(key + _PIECES, (data,))
 
     def open(self, key: str) -> tuple[int, int] | None:
         """A descriptor of the object's file, which the caller closes, and its size. None if it is not on the disk."""
@@ -150,8 +163,10 @@ class BlockCache:
                 self._used_now(path, os.lstat(path).st_size)
         return is_there
 
-    def put(self, key: str, parts: Parts) -> bool:
-        """Cache an object now. Blocks. Returns whether there was room for it."""
+    def put(self, key: str, parts: Parts, *, displaces: bool = True) -> bool:
+        """Cache an object now. Blocks. Returns whether there was room for it. Without `displaces`, it evicts nothing."""
+        if not displaces and self._used + sum(map(len, parts)) > self.limit_bytes:
+            return False
         is_written = self._write(f"{self._root}/{key}", parts, sum(map(len, parts)))
         self._queue.put(threading.Event())  # a scan may be due
         return is_written
@@ -189,6 +204,7 @@ class BlockCache:
         """Write all queued blocks, and stop."""
         self._queue.put(None)
         self._thread.join()
+        self._workers.close()
 
     # the thread
 

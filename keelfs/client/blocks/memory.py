@@ -1,15 +1,14 @@
-"""Memory limits for data waiting to be uploaded (WriteBudget) and for blocks that were read (BlockMemory).
+"""The memory of the data path: verified data that was fetched (BlockMemory), and data that waits for its upload (WriteBudget).
 
-Used on the event loop only.
+They share one limit. Written data and transfers reserve memory, and fetched data makes room for them. For the event loop only.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import OrderedDict
+from dataclasses import dataclass
 from typing import NamedTuple
-
-from keelfs.objects.block import Buffer, segment_count
 
 
 class BlockRef(NamedTuple):
@@ -20,6 +19,97 @@ class BlockRef(NamedTuple):
     size: int
 
 
+@dataclass(slots=True, eq=False, repr=False)
+class Run:
+    """The bytes from `start` to `end` of a block. `unread`: how many of them a stream has yet to read."""
+
+    ref: BlockRef
+    start: int
+    end: int
+    data: memoryview
+    unread: int
+
+
+class BlockMemory:
+    """Keeps two kinds of runs. Those that a stream has not read yet are worth more, because they are certain to be needed. The
+    others take at most a third of the limit. Within each kind, the least recently used run is dropped first."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self._runs: dict[BlockRef, list[Run]] = {}
+        self._ahead: OrderedDict[Run, None] = OrderedDict()
+        self._others: OrderedDict[Run, None] = OrderedDict()
+        self._others_bytes = 0
+        self._reserved = 0
+        self.used = 0
+
+    def find(self, ref: BlockRef, at: int) -> Run | None:
+        """A run with this byte. Does not count as a use."""
+        for run in self._runs.get(ref, ()):
+            if run.start <= at < run.end:
+                return run
+        return None
+
+    def take(self, run: Run, start: int, end: int) -> memoryview:
+        """The bytes from `start` to `end` of the block, as far as the run has them. The run may have been dropped."""
+        part = run.data[start - run.start : end - run.start]
+        if run in self._ahead:
+            run.unread -= len(part)
+            if run.unread > 0:
+                self._ahead.move_to_end(run)
+            else:
+                del self._ahead[run]
+                self._add_other(run)
+                self._make_room()
+        elif run in self._others:
+            self._others.move_to_end(run)
+        return part
+
+    def add(self, ref: BlockRef, start: int, data: memoryview, *, for_stream: bool) -> Run:
+        run = Run(ref, start, start + len(data), data, len(data))
+        for covered in [one for one in self._runs.get(ref, ()) if run.start <= one.start and one.end <= run.end]:
+            self._drop(covered)
+        self._runs.setdefault(ref, []).append(run)
+        self.used += len(data)
+        if for_stream:
+            self._ahead[run] = None
+        else:
+            self._add_other(run)
+        self._make_room()
+        return run
+
+    def reserve(self, size: int) -> None:
+        """Make room for data that is kept elsewhere. A negative size gives the room back."""
+        self._reserved += size
+        if self.used + self._reserved > self.limit_bytes:
+            self._make_room()
+
+    def _add_other(self, run: Run) -> None:
+        self._others[run] = None
+        self._others_bytes += len(run.data)
+
+    def _make_room(self) -> None:
+        # Requests that wait for a store that hangs reserve memory without using it. They must not stop cached reads.
+        room = max(self.limit_bytes - self._reserved, self.limit_bytes // 4)
+        while self._others_bytes > self.limit_bytes // 3 and len(self._others) > 1:
+            self._drop(next(iter(self._others)))
+        while self.used > room and len(self._ahead) + len(self._others) > 1:
+            # Streams that have ended leave unread runs behind. Those must not displace all others.
+            kind = self._others if self._others_bytes > room // 8 or not self._ahead else self._ahead
+            self._drop(next(iter(kind)))
+
+    def _drop(self, run: Run) -> None:
+        self.used -= len(run.data)
+        if run in self._others:
+            del self._others[run]
+            self._others_bytes -= len(run.data)
+        else:
+            del self._ahead[run]
+        self._runs[run.ref].remove(run)
+        if not self._runs[run.ref]:
+            del self._runs[run.ref]
+
+
 class WriteBudget:
     """Counts the bytes written but not yet uploaded, of all files together.
 
@@ -27,8 +117,9 @@ class WriteBudget:
     writer waits afterwards. So the limit is exceeded by at most one write for each request that the kernel has in flight.
     """
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, memory: BlockMemory) -> None:
         self.limit_bytes = limit_bytes
+        self._memory = memory
         self.used = 0
         self.uploading = 0  # the part of `used` that is being uploaded
         self.peak = 0
@@ -46,9 +137,11 @@ class WriteBudget:
     def take(self, size: int) -> None:
         self.used += size
         self.peak = max(self.peak, self.used)
+        self._memory.reserve(size)
 
     def give(self, size: int) -> None:
         self.used -= size
+        self._memory.reserve(-size)
         if self._waiters and not self.over:
             self.wake()
 
@@ -64,44 +157,3 @@ class WriteBudget:
         waiter = asyncio.get_running_loop().create_future()
         self._waiters.append(waiter)
         await waiter
-
-
-class BlockMemory:
-    """A cache of verified block segments. The least recently used block is dropped first."""
-
-    def __init__(self, limit_bytes: int) -> None:
-        self._limit_bytes = limit_bytes
-        self._blocks: dict[BlockRef, list[Buffer | None]] = {}  # in the order of use
-        self.used = 0
-
-    def segments(self, ref: BlockRef) -> list[Buffer | None] | None:
-        """The segments of a block, None for missing ones. Counts as a use."""
-        segments = self._blocks.pop(ref, None)
-        if segments is not None:
-            self._blocks[ref] = segments
-        return segments
-
-    def holds(self, ref: BlockRef) -> bool:
-        """Whether the whole block is cached. Does not count as a use."""
-        segments = self._blocks.get(ref)
-        return segments is not None and None not in segments
-
-    def add(self, ref: BlockRef, first: int, segments: Sequence[Buffer]) -> None:
-        """Cache `segments`, the first of which has number `first`."""
-        known = self._blocks.pop(ref, None)
-        if known is None:
-            known = [None] * segment_count(ref.size)
-        for number, segment in enumerate(segments, first):
-            old = known[number]
-            if old is not None:
-                self.used -= len(old)
-            known[number] = segment
-            self.used += len(segment)
-        self._blocks[ref] = known
-        while self.used > self._limit_bytes and len(self._blocks) > 1:
-            self.drop(next(iter(self._blocks)))
-
-    def drop(self, ref: BlockRef) -> None:
-        for segment in self._blocks.pop(ref, ()):
-            if segment is not None:
-                self.used -= len(segment)

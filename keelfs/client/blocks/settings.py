@@ -15,19 +15,24 @@ MIB: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
+class StoreLimits:
+    """How a client uses the object store. A rate of 0 is unlimited."""
+
+    timeout_s: float = 600.0  # how long a read or a write waits for a store that fails
+    upload_bytes_per_s: int = 0
+    download_bytes_per_s: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class DataSettings:
-    """`buffer_bytes` limits memory use: two thirds for data not uploaded yet, one third for blocks read or prefetched."""
+    """`buffer_bytes` limits memory use. Data that is not uploaded yet may take two thirds; reads use what that leaves."""
 
     volume: str  # the first part of the key of every object written
     block_bytes: int = 4 * MIB
     inline_bytes: int = 4096
     buffer_bytes: int = 300 * MIB
-    readahead_bytes: int = 48 * MIB  # the most to fetch ahead of one sequential reader
-    upload_threads: int = 16
-    read_threads: int = 32
     flush_after_s: float = 5.0  # flush dirty data after this time
-    upload_deadline_s: float = 600.0  # how long a writer waits for an unreachable store
-    read_deadline_s: float = 30.0  # the same for a reader
+    store: StoreLimits = field(default_factory=StoreLimits)
     origins: Mapping[int, Origin] = field(default_factory=dict)  # where to find objects that came with a dump
     uuid: str = ""  # of the volume; recorded in every object written
     codec: Codec = field(default_factory=Codec, compare=False)
@@ -49,5 +54,11 @@ class DataSettings:
         return self.buffer_bytes * 2 // 3
 
     @property
-    def cached_bytes_max(self) -> int:
-        return self.buffer_bytes // 3
+    def requests_max(self) -> int:
+        """Reads from the store at a time. A fast link needs many, and a larger buffer to hold them."""
+        return min(max(self.buffer_bytes // (2 * self.block_bytes), 32), 512)
+
+    @property
+    def window_bytes_max(self) -> int:
+        """The most to fetch ahead of one stream. More would only wait for a turn, before the reads of other programs."""
+        return self.requests_max * self.block_bytes * 3 // 4

@@ -189,8 +189,7 @@ class Compactor:
         found: list[bytes | bytearray | memoryview] = []
         for index, start, length, size in block_ranges(one.size, one.off, one.length, self._block_bytes):
             ref = BlockRef(one.slice, index, size)
-            here = self._source.read_now(ref, start, length)
-            found += await self._source.read(ref, start, length, place=place, whole=True) if here is None else here
+            found += await self._source.read(ref, start, length, place=place, unit=self._block_bytes)
         return b"".join(found)
 
     async def _give_up(self, number: int, size: int) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from keelfs.client.operations import Buffer
+from keelfs.base.buffers import Buffer
 from keelfs.objects.slices import ChunkMap
 
 if TYPE_CHECKING:

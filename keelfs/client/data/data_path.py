@@ -1,4 +1,4 @@
-"""The data path of one mount: connects the store, the caches, the threads and the files, and flushes dirty data.
+"""The data path of one mount: connects its files to the transfers (transfers.py), and flushes dirty data.
 
 Every second, files with data older than `flush_after_s` are flushed in the background; when the buffer is full, those with the
 most data first. If that fails, the data stays dirty, and the next flush by a program reports the error. Files that were written
@@ -10,25 +10,24 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.clock import Clock, LoopClock, Timer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
-from keelfs.client.blocks.memory import BlockMemory, BlockRef, WriteBudget
+from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.tier import Fetch, Need
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.background_compaction import BackgroundCompaction
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.compactor import Compactor
 from keelfs.client.data.file_data import FileHooks, StoredFile
-from keelfs.client.data.uploader import Uploader
+from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.writer import WriteLog
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.objects.block import checksums_are_fast
-from keelfs.objects.durations import Waits
 from keelfs.objects.object_store import ObjectStore
 from keelfs.objects.slices import NewSlice
 
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
 
 _TICK_S: Final = 1.0
 _RETRY_S: Final = 30.0
-_PACK_THREADS: Final = 8
 
 _log = get_logger(__name__)
 
@@ -46,8 +44,8 @@ _log = get_logger(__name__)
 class ReadObserver(Protocol):
     """Learns from readers (warmup/learning.py)."""
 
-    def waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
-        """A read at `offset` has to wait for a block."""
+    def missed(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        """A read at `offset` waits for a block that the disk cache lacks."""
 
     def closed(self, ino: int) -> None: ...
 
@@ -64,14 +62,12 @@ class StoreDataPath:
         cache: BlockCache | None = None,
         clock: Clock | None = None,
         now_ns: Callable[[], int] = time.time_ns,
-        threads: Executor | None = None,
+        threads: Workers | None = None,
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
         group: CacheGroup | None = None,
     ) -> None:
         """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode."""
-        if not checksums_are_fast():
-            _log.warning("checksums are computed in Python: reading and writing will be very slow")
         self.on_commit: Callable[[Attr, bool], None] | None = None
         self.observer: ReadObserver | None = None
         self.group = group
@@ -81,25 +77,14 @@ class StoreDataPath:
         self._clock = clock or LoopClock()
         self._now_ns = now_ns
         self._cache = cache
-        self._urls = urls
-        self._budget = WriteBudget(settings.dirty_bytes_max)
-        self._memory = BlockMemory(settings.cached_bytes_max)
-        self._upload_threads = threads or ThreadPoolExecutor(settings.upload_threads, thread_name_prefix="upload")
-        self._read_threads = threads or ThreadPoolExecutor(settings.read_threads, thread_name_prefix="fetch")
-        self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
-        self._source = BlockSource(
-            store, settings, self._memory, cache, self._read_threads, self._clock, urls, self.fetches, group
+        self.transfers = Transfers(
+            store, settings, self._clock, self._missed, cache=cache, group=group, urls=urls, workers=threads
         )
-        self._uploader = Uploader(store, settings, cache, self._upload_threads, self._clock, urls, self.uploads, group)
-        self._pack_threads = threads or ThreadPoolExecutor(_PACK_THREADS, thread_name_prefix="pack")
-        #: For the packs of small files. Other mounts may wait for them, so they must not queue behind large files.
-        self.pack_uploader = Uploader(store, settings, cache, self._pack_threads, self._clock, urls, self.uploads, group)
-        self._store = store
-        self._compaction_threads = threads or ThreadPoolExecutor(1, thread_name_prefix="compact")
-        self._compaction_source: BlockSource | None = None
         self.compacts = True  # in the background
-        self._compaction = BackgroundCompaction(self.compactor, self._clock, lambda: self._budget.over, self._compacted)
-        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._waits, self._relieve, log)
+        self._compaction = BackgroundCompaction(
+            self.compactor, self._clock, lambda: self.transfers.budget.over, self._compacted
+        )
+        self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
@@ -107,7 +92,7 @@ class StoreDataPath:
 
     def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
         """The parts that fill the caches (warmup/serving.py)."""
-        return self._service, self._source, self._cache, self._settings
+        return self._service, self.transfers.source, self._cache, self._settings
 
     def file(self, attr: Attr) -> StoredFile:
         """The contents of a regular file; the same object for an inode until it is closed."""
@@ -115,9 +100,7 @@ class StoreDataPath:
         if known is not None:
             known.refresh(attr)
             return known
-        made = StoredFile(
-            attr, self._settings, self._service, self._source, self._uploader, self._budget, self._now_ns, self._hooks
-        )
+        made = StoredFile(attr, self._settings, self._service, self.transfers, self._now_ns, self._hooks)
         self._files[made.ino] = made
         return made
 
@@ -140,14 +123,7 @@ class StoreDataPath:
             if closing is not None:
                 await closing
         await self._service.drained()
-        await self._uploader.settle()
-        await self._source.close()
-        if self._compaction_source is not None:
-            await self._compaction_source.close()
-        self._compaction_threads.shutdown(wait=False)
-        self._pack_threads.shutdown(wait=False)
-        self._upload_threads.shutdown(wait=False)
-        self._read_threads.shutdown(wait=False)
+        await self.transfers.close()
         return lost
 
     async def store(self) -> int:
@@ -163,22 +139,7 @@ class StoreDataPath:
 
     def stats(self) -> dict[str, int]:
         """Counters and gauges, for users and for metrics."""
-        cache, group = self._cache, self.group
-        return {
-            "dirty_bytes": self._budget.used,
-            "dirty_bytes_peak": self._budget.peak,
-            "uploaded_bytes": self._uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
-            "upload_retries": self._uploader.retries,
-            "memory_bytes": self._memory.used,
-            "memory_hits": self._source.memory_hits,
-            "memory_misses": self._source.memory_misses,
-            "fetched_bytes": self._source.fetched_bytes + (group.fetched_bytes if group else 0),
-            "prefetched_blocks": self._source.prefetches,
-            "cache_bytes": cache.used if cache else 0,
-            "cache_hits": cache.hits if cache else 0,
-            "cache_misses": cache.misses if cache else 0,
-            "group_hits": group.hits if group else 0,
-            "group_misses": group.misses if group else 0,
+        return self.transfers.stats() | {
             "open_files": len(self._files),
             "compacted_pieces": self._compaction.gain.pieces,
             "compacted_bytes": self._compaction.gain.copied_bytes,
@@ -213,21 +174,19 @@ class StoreDataPath:
         if self.observer is not None:
             self.observer.closed(file.ino)
 
-    def _waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
-        if self.observer is not None:
-            self.observer.waits(file, offset, ref)
+    def _missed(self, fetch: Fetch) -> None:
+        def tell(need: Need) -> None:
+            if self.observer is not None and need.place is not None and (file := self._files.get(need.place.ino)) is not None:
+                self.observer.missed(file, need.place.offset, fetch.ref)
+
+        fetch.when_needed(tell)
 
     # compaction
 
     def compactor(self, pace: Callable[[int], Awaitable[None]] | None = None) -> Compactor:
-        """Create a compactor. It has its own thread and memory, so that it does not disturb readers and writers."""
-        if self._compaction_source is None:
-            memory = BlockMemory(2 * self._settings.block_bytes)
-            self._compaction_source = BlockSource(
-                self._store, self._settings, memory, self._cache, self._compaction_threads, self._clock, self._urls
-            )
-        uploader = Uploader(self._store, self._settings, self._cache, self._compaction_threads, self._clock, self._urls)
-        return Compactor(self._service, self._compaction_source, uploader, self._settings, pace)
+        return Compactor(
+            self._service, self.transfers.compaction_source, self.transfers.compaction_uploader, self._settings, pace
+        )
 
     async def _relieve(self, ino: int, chunk: int) -> bool:
         has_changed = await self.compactor().relieve(ino, chunk)

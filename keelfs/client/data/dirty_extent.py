@@ -18,7 +18,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base import buffers
 from keelfs.base.errors import FsError
+from keelfs.objects.block import object_bytes
 
 #: Less than the limit of one commit.
 PACK_EXTENTS_MAX: Final = 900
@@ -34,7 +36,7 @@ class DirtyExtent:
     appended: bool = False
     use: int = 0
     write_back: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
-    blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded; a view: of a pack's payload
+    blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded
     length: int = 0
     frozen: int = 0  # bytes from the start that cannot change any more
     gone: bool = False  # committed or discarded: nothing is left to do
@@ -48,43 +50,59 @@ class DirtyExtent:
     digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
 
     def put(self, at: int, data: memoryview) -> int:
-        """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes the extent grew."""
-        before = self.length
-        size = self.block_bytes
+        """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes its memory grew."""
+        grown, size = 0, self.block_bytes
         while data:
             number, start = divmod(at, size)
             if number == len(self.blocks):
                 self.blocks.append(bytearray())
-            block = self.blocks[number]
-            assert type(block) is bytearray
-            part = data[: size - start]
-            inside = min(len(block) - start, len(part))
-            if inside > 0:
-                with memoryview(block) as view:
-                    view[start : start + inside] = part[:inside]
-            if inside < len(part):
-                block += part[inside:]
+            part, before = data[: size - start], self.held(number)
+            self._put_in_block(number, start, part)
+            grown += self.held(number) - before
             at += len(part)
             data = data[len(part) :]
-        self.length = max(at, before)
-        return self.length - before
+        self.length = max(at, self.length)
+        return grown
+
+    def _put_in_block(self, number: int, start: int, part: memoryview) -> None:
+        """A block grows with its data, until it is likely to become full. Then it moves to a buffer that fits its object."""
+        block, end = self.blocks[number], start + len(part)
+        assert block is not None
+        if type(block) is bytearray:
+            if len(part) < buffers.LARGE_BYTES or not (number or 4 * end >= self.block_bytes):
+                block[start:end] = part
+                return
+            moved = buffers.allocate(object_bytes(self.block_bytes))[: len(block)]
+            buffers.copy(moved, memoryview(block))
+            block = moved
+        assert type(block) is memoryview
+        self.blocks[number] = block = memoryview(block.obj)[: max(end, len(block))]
+        buffers.copy(block[start:end], part)
 
     def shrink(self, length: int) -> int:
-        """Drop the bytes from `length` on, which must not be frozen. Returns how many."""
-        before = self.length
+        """Drop the bytes from `length` on, which must not be frozen. Returns how many bytes of memory that has freed."""
+        before = self.unfrozen_bytes
         keep = -(-length // self.block_bytes)
         del self.blocks[keep:]
-        if keep:
-            last = self.blocks[-1]
-            if type(last) is bytearray:
-                del last[length - (keep - 1) * self.block_bytes :]
+        if length > self.frozen and (last := self.blocks[-1]) is not None:
+            self.blocks[-1] = last[: length - (keep - 1) * self.block_bytes]
         self.length = length
-        return before - length
+        return before - self.unfrozen_bytes
 
     def held(self, number: int) -> int:
-        """Bytes of a block that are in memory."""
+        """Bytes of memory that a block takes. Not for the extents of a pack."""
         block = self.blocks[number]
-        return 0 if block is None else len(block)
+        return 0 if block is None else len(block) if type(block) is bytearray else self.block_bytes
+
+    def room(self, number: int) -> memoryview | None:
+        """A block's buffer, if that has room for a trailer."""
+        block = self.blocks[number]
+        return memoryview(block.obj) if type(block) is memoryview else None
+
+    @property
+    def unfrozen_bytes(self) -> int:
+        """The memory of the blocks that no upload has taken over."""
+        return sum(map(self.held, range(-(-self.frozen // self.block_bytes), len(self.blocks))))
 
     def uploaded(self, number: int) -> None:
         self.blocks[number] = None
@@ -124,7 +142,7 @@ class DirtyExtent:
 class Pack:
     """See the module docstring. For uploads it has the same interface as a DirtyExtent."""
 
-    __slots__ = ("blocks", "digests", "error", "extents", "failed", "size", "slice", "unsure", "uploads")
+    __slots__ = ("_held", "blocks", "digests", "error", "extents", "failed", "size", "slice", "unsure", "uploads")
 
     def __init__(self, extents: list[DirtyExtent]) -> None:
         """Pack at least two extents. Their data must not change any more, and each must fit into one block."""
@@ -132,6 +150,7 @@ class Pack:
         self.extents = extents
         self.blocks: list[bytes | None] = [payload]
         self.size = len(payload)
+        self._held = sum(extent.unfrozen_bytes for extent in extents)
         self.slice = 0  # 0: no number yet
         self.unsure = False  # the outcome of a commit is unknown: the objects may be needed
         self.uploads: list[asyncio.Task[None]] = []
@@ -150,8 +169,11 @@ class Pack:
         return all(extent.gone for extent in self.extents)
 
     def held(self, number: int) -> int:
-        """Bytes of block `number`, always 0, that are in memory."""
-        return 0 if self.blocks[number] is None else self.size
+        """Bytes of memory that count for block `number`, always 0: as many as its extents took."""
+        return 0 if self.blocks[number] is None else self._held
+
+    def room(self, number: int) -> None:
+        return None
 
     def uploaded(self, number: int) -> None:
         self.blocks[number] = None

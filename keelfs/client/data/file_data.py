@@ -13,20 +13,17 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cached_property, partial
 from typing import NamedTuple
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_bytes_of
-from keelfs.client.blocks.memory import BlockRef, WriteBudget
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.draft import Piece
 from keelfs.client.data.reader import Reader
-from keelfs.client.data.uploader import Uploader
+from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.writer import WriteLog, Writer, WriterHooks
-from keelfs.client.operations import Buffer
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import chunk_ranges, extent_ranges
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, NewSlice
@@ -38,13 +35,12 @@ _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
 class FileHooks(NamedTuple):
     """Callbacks from a file to the data path. `committed` gets the new attributes, the committed slices, the number of bytes
     that they replaced, and whether appended data was moved to another offset than this mount had assumed.
-    `waits`: see Reader. `relieve`: see Compactor."""
+    `relieve`: see Compactor."""
 
     dirtied: Callable[[StoredFile], None]
     pressed: Callable[[], None]
     committed: Callable[[Attr, Sequence[NewSlice], int, bool], None]
     closed: Callable[[StoredFile], None]
-    waits: Callable[[StoredFile, int, BlockRef], None]
     relieve: Callable[[int, int], Awaitable[bool]]
     log: Callable[[int], WriteLog] | None = None
 
@@ -57,9 +53,7 @@ class StoredFile:
         attr: Attr,
         settings: DataSettings,
         service: MetaSliceService,
-        source: BlockSource,
-        uploader: Uploader,
-        budget: WriteBudget,
+        transfers: Transfers,
         now_ns: Callable[[], int],
         hooks: FileHooks,
     ) -> None:
@@ -75,14 +69,10 @@ class StoredFile:
         self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
         writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
         log = None if hooks.log is None else hooks.log(self.ino)
-        self._writer = Writer(self.ino, settings, service, uploader, budget, now_ns, writer_hooks, log)
+        self._writer = Writer(self.ino, settings, service, transfers.uploader, transfers.budget, now_ns, writer_hooks, log)
         self._settings = settings
-        self._source = source
-
-    @cached_property
-    def _reader(self) -> Reader:
-        waits = partial(self._hooks.waits, self)
-        return Reader(self.ino, self._settings, self._source, self._maps, self._writer.dirty, self._sizes, waits)
+        self._transfers = transfers
+        self._reader: Reader | None = None  # many files are only written
 
     @property
     def size(self) -> int:
@@ -177,7 +167,11 @@ class StoredFile:
         tail = self._writer.dirty.tail
         if tail is not None and offset + size > min(tail, self._committed):
             return self._flush_and_read(offset, size)
-        return self._reader.read(offset, size)
+        return (self._reader or self._new_reader()).read(offset, size)
+
+    def _new_reader(self) -> Reader:
+        self._reader = Reader(self.ino, self._settings, self._transfers, self._maps, self._writer.dirty, self._sizes)
+        return self._reader
 
     async def _flush_and_read(self, offset: int, size: int) -> Sequence[Buffer]:
         try:
@@ -185,12 +179,12 @@ class StoredFile:
         except FsError:
             if self._is_displaced:
                 raise
-        found = self._reader.read(offset, size)
+        found = (self._reader or self._new_reader()).read(offset, size)
         return found if isinstance(found, (list, tuple)) else await found  # type: ignore[misc]  # nothing else is a sequence
 
     def unsaved(self) -> Iterator[Piece]:
         dirty = self._writer.dirty
-        reader = Reader(self.ino, self._settings, self._source, self._maps, dirty, lambda: (dirty.end, 0), lambda at, ref: None)
+        reader = Reader(self.ino, self._settings, self._transfers, self._maps, dirty, lambda: (dirty.end, 0))
 
         async def read(offset: int, size: int) -> bytes:
             found = reader.read(offset, size)
@@ -241,6 +235,8 @@ class StoredFile:
 
     def close(self) -> Awaitable[None] | None:
         self._hooks.closed(self)
+        if self._reader is not None:
+            self._reader.close()
         if self._writer.dirty:
             return self._writer.abandon()
         self._writer.note_if_clean()

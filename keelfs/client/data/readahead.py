@@ -1,62 +1,111 @@
-"""Detects sequential reads of a file, and decides how far ahead of each reader to fetch. Pure logic: no I/O.
+"""Detects sequential reads, and decides how far ahead of each to fetch. Pure logic: no I/O.
 
 The kernel does its own read-ahead, and splits and reorders the requests of programs. So a stream is recognized within a
-tolerance. Several programs may read one file at once; the least recently used streams are dropped first.
+tolerance. Several programs may read one file at once.
+
+All streams of a process share one amount of memory. A stream fetches only what it has room for, so nothing is dropped before it
+is read. Its window grows only while its reads have to wait. With little room, it fetches parts of blocks.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Final
 
-_STREAMS_MAX: Final = 8
-_TOLERANCE_BYTES: Final = 2 << 20
+from keelfs.base.bounded import BoundedMap
+
+_STREAMS_MAX: Final = 256  # of one file
+_TOLERANCE_SHIFT: Final = 21
+_UNIT_MIN: Final = 256 << 10
+#: A stream is at most this many times as far ahead as it has read. So a program that stops early wastes little.
+_TRUST: Final = 4
+#: A stream that has not advanced for so long gives up its share.
+_IDLE_S: Final = 10.0
 
 
-class SequentialReader:
-    """A sequential reader. `active`: its reads had to wait, so fetching ahead is worthwhile."""
+@dataclass(slots=True, eq=False)
+class Stream:
+    """A sequential reader. All numbers are offsets in its file, or bytes."""
 
-    __slots__ = ("active", "fetched_to", "next", "read_bytes", "window")
+    next: int
+    continued: int = 0  # how much it has read after its first request
+    planned_at: int = 0  # `next` at the last plan
+    plan_at: int = 0  # when `next` gets here, it needs a new plan
+    fetched_to: int = 0
+    window: int = 0
+    unit: int = 0  # it fetches aligned pieces of this size
+    claim: int = 0  # of the shared memory
 
-    def __init__(self, offset: int, size: int) -> None:
-        self.next = offset + size
-        self.read_bytes = size
-        self.fetched_to = 0
-        self.window = 1  # blocks
-        self.active = False
+
+class Streams:
+    """The streams of one file."""
+
+    def __init__(self) -> None:
+        self._by_position: BoundedMap[int, Stream] = BoundedMap(_STREAMS_MAX)
+
+    def note(self, offset: int, size: int) -> Stream | None:
+        """Record a read. Returns the stream that it belongs to, or None if it looks random."""
+        streams, near, end = self._by_position, offset >> _TOLERANCE_SHIFT, offset + size
+        for position in (near, near + 1, near - 1):
+            stream = streams.get(position)
+            if stream is not None and abs(offset - stream.next) <= 1 << _TOLERANCE_SHIFT:
+                # A jump within the tolerance may be a coincidence; only an exact continuation counts as sequential.
+                if offset == stream.next:
+                    stream.continued += size
+                if end > stream.next:
+                    stream.next = end
+                    if end >> _TOLERANCE_SHIFT != position:
+                        del streams[position]
+                        streams.put(end >> _TOLERANCE_SHIFT, stream)
+                return stream if stream.continued or not offset else None
+        streams.put(end >> _TOLERANCE_SHIFT, fresh := Stream(end))
+        return None if offset else fresh
+
+    def all(self) -> Iterable[Stream]:
+        return self._by_position.values()
 
 
 class ReadAhead:
-    def __init__(self, block_bytes: int, window_max: int) -> None:
+    """Divides the memory among the streams of all files. `room`: its present size in bytes. `clock`: monotonic seconds."""
+
+    def __init__(self, block_bytes: int, window_max: int, room: Callable[[], int], clock: Callable[[], float]) -> None:
         self._block_bytes = block_bytes
-        self._window_max = max(window_max, 1)
-        self._streams: list[SequentialReader] = []  # in the order of use
+        self._window_max = window_max
+        self._room = room
+        self._clock = clock
+        self._active_s: OrderedDict[Stream, float] = OrderedDict()  # when each has last advanced, oldest first
+        self._claimed = 0
 
-    def note(self, offset: int, size: int) -> SequentialReader | None:
-        """Record a read. Returns the stream that it belongs to, or None if it looks random."""
-        streams = self._streams
-        for at in range(len(streams) - 1, -1, -1):
-            stream = streams[at]
-            if -_TOLERANCE_BYTES <= offset - stream.next <= _TOLERANCE_BYTES:
-                jump = offset != stream.next
-                if offset + size > stream.next:
-                    stream.next = offset + size
-                # A jump within the tolerance may be a coincidence; only an exact continuation counts as sequential.
-                stream.read_bytes += 0 if jump else size
-                if at != len(streams) - 1:
-                    streams.append(streams.pop(at))
-                return stream if stream.read_bytes > size or offset == 0 else None
-        fresh = SequentialReader(offset, size)
-        streams.append(fresh)
-        if len(streams) > _STREAMS_MAX:
-            del streams[0]
-        return fresh if offset == 0 else None
+    def plan(self, stream: Stream, offset: int, *, waits: bool) -> tuple[int, int]:
+        """Start and end of what to fetch now; there may be nothing between them. `offset`: of the stream's last read. `waits`:
+        that read cannot be answered at once. The caller rounds the end up to `stream.unit`."""
+        self._renew(stream)
+        room = self._room()
+        share = min(room // len(self._active_s), room - self._claimed + stream.claim)
+        # Two units must fit: the one that is being read, and the next.
+        unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
+        window = max(2 * stream.window if waits else stream.window, unit)
+        window = min(window, max(share - unit, unit), max(self._window_max, unit))
+        # The stream gives memory back only as it reads on.
+        claim = max(window + unit, stream.claim - (stream.next - stream.planned_at))
+        self._claimed += claim - stream.claim
+        start = max(stream.fetched_to, offset) if stream.fetched_to else offset - offset % unit
+        end = stream.next + min(window, _TRUST * stream.continued)
+        stream.unit, stream.window, stream.claim = unit, window, claim
+        stream.planned_at, stream.fetched_to = stream.next, max(end, stream.fetched_to)
+        stream.plan_at = stream.next + min(unit, _TRUST * stream.continued)
+        return start, end
 
-    def extend(self, stream: SequentialReader, end: int) -> tuple[int, int] | None:
-        """The next range (offset, length) to fetch for an active stream, or None if enough is under way."""
-        start = max(stream.fetched_to, stream.next)
-        target = min(stream.next + stream.window * self._block_bytes, end)
-        if target <= start or (target - start < self._block_bytes and target < end):
-            return None
-        stream.fetched_to = target
-        stream.window = min(stream.window * 2, self._window_max)
-        return start, target - start
+    def end(self, streams: Iterable[Stream]) -> None:
+        for stream in streams:
+            if self._active_s.pop(stream, None) is not None:
+                self._claimed -= stream.claim
+                stream.claim = stream.window = 0
+
+    def _renew(self, stream: Stream) -> None:
+        now_s = self._active_s[stream] = self._clock()
+        self._active_s.move_to_end(stream)
+        while now_s - self._active_s[oldest := next(iter(self._active_s))] > _IDLE_S:
+            self.end((oldest,))

@@ -1,7 +1,7 @@
 """The read path: this mount's dirty data first, then committed data from the nearest place that has its blocks.
 
 A read is laid out in one step without waiting: dirty bytes are copied, holes become zeros, inline data comes from the chunk
-map, and blocks from memory or the page cache. If nothing is missing, the read is answered at once. Otherwise it waits for the
+map, and blocks from memory. If nothing is missing, the read is answered at once. Otherwise it waits for the
 missing blocks. Blocks are immutable, so the answer is the file's contents at one moment, whatever happens to the file
 meanwhile. If a chunk map is not known, it is fetched first, and the read is laid out again.
 
@@ -12,22 +12,25 @@ The map is then fetched again. If the new map still refers to the object, the er
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.tier import Span
 from keelfs.client.blocks.url_source import Place
-from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import DirtyExtent
-from keelfs.client.data.readahead import ReadAhead, SequentialReader
-from keelfs.objects.block import SEGMENT_BYTES, Buffer
+from keelfs.client.data.readahead import Stream, Streams
+from keelfs.client.data.transfers import Transfers
+from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
@@ -35,7 +38,7 @@ from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
 _SEGMENTS_MAX: Final = 4
-#: A read of this size fetches whole blocks also at its ends, because the disk cache keeps no others. The kernel's are shorter.
+#: A read of this size fetches whole blocks also at its ends: its neighbours will need the rest. The kernel's are shorter.
 _LONG_BYTES: Final = 4 << 20
 
 _log = get_logger(__name__)
@@ -68,29 +71,27 @@ class _NotDecrypted(Exception):
 
 
 class Reader:
-    """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size. `waits` is told
-    the offset of each read that has to wait for a committed block, and the block."""
+    """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size."""
 
     def __init__(
         self,
         ino: int,
         settings: DataSettings,
-        source: BlockSource,
+        transfers: Transfers,
         maps: ChunkMaps,
         dirty: DirtyFile,
         sizes: Callable[[], tuple[int, int]],
-        waits: Callable[[int, BlockRef], None],
     ) -> None:
-        self._waits = waits
         self._ino = ino
         self._block_bytes = settings.block_bytes
         self._codec = settings.codec
-        self._source = source
+        self._source = transfers.source
         self._maps = maps
         self._dirty = dirty
         self._sizes = sizes
-        window = min(settings.readahead_bytes, settings.cached_bytes_max // 2) // settings.block_bytes
-        self._ahead = ReadAhead(settings.block_bytes, window)
+        self._ahead = transfers.read_ahead
+        self._streams = Streams()
+        self._mapping: asyncio.Task[None] | None = None
 
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         """See FileData.read."""
@@ -98,7 +99,7 @@ class Reader:
         size = min(size, end - offset)
         if size <= 0:
             return ()
-        stream = self._ahead.note(offset, size)
+        stream = self._streams.note(offset, size)
         parts: list[Buffer | _Wanted] | None
         try:
             parts = self._lay_out(offset, size, committed)
@@ -106,12 +107,15 @@ class Reader:
             parts = None
         if parts is None or _Wanted in map(type, parts):
             return self._wait(offset, size, stream, parts)
-        if stream is not None and stream.active:
-            self._prefetch(stream)
+        if stream is not None and stream.plan_at <= stream.next < end:
+            self._prefetch(stream, offset, waits=False)
         return parts  # type: ignore[return-value]  # no _Wanted is left
 
+    def close(self) -> None:
+        self._ahead.end(self._streams.all())
+
     async def _wait(
-        self, offset: int, size: int, stream: SequentialReader | None, parts: list[Buffer | _Wanted] | None
+        self, offset: int, size: int, stream: Stream | None, parts: list[Buffer | _Wanted] | None
     ) -> Sequence[Buffer]:
         missed = ""
         while True:
@@ -128,11 +132,12 @@ class Reader:
                 except _NotDecrypted as waiting:
                     await self._codec.await_inline(waiting.stored)
                     continue
-            if stream is not None and (stream.active or any(type(part) is _Wanted for part in parts)):
-                stream.active = True  # not after a wait for the map alone: cached blocks are read faster without threads
-                self._prefetch(stream)
+            unit = self._block_bytes if size >= _LONG_BYTES else 0
+            if stream is not None:
+                self._prefetch(stream, offset, waits=True)
+                unit = stream.unit
             try:
-                return await self._fill(parts, whole=stream is not None or size >= _LONG_BYTES)
+                return await self._fill(parts, unit)
             except ObjectMissing as missing:
                 if missing.key == missed:
                     _log.error("an object of a file is missing", ino=self._ino, key=missing.key)
@@ -141,21 +146,15 @@ class Reader:
                 parts = None
                 self._maps.drop(self._maps.version)
 
-    async def _fill(self, parts: list[Buffer | _Wanted], *, whole: bool) -> list[Buffer]:
-        """Replace each _Wanted with its data."""
-        if len(parts) == 1 and isinstance(only := parts[0], _Wanted) and only.place is not None:  # most random reads
-            self._waits(only.place.offset, only.ref)
-            return await self._source.read(*only, whole=whole)
+    async def _fill(self, parts: list[Buffer | _Wanted], unit: int) -> Sequence[Buffer]:
+        """Replace each _Wanted with its data. `unit`: see BlockSource.read."""
+        if len(parts) == 1 and isinstance(only := parts[0], _Wanted):  # most reads
+            return await self._source.read(*only, unit=unit)
         wanted = [part for part in parts if isinstance(part, _Wanted)]
-        if wanted and wanted[0].place is not None:
-            self._waits(wanted[0].place.offset, wanted[0].ref)
-        if len(wanted) == 1:
-            found = [await self._source.read(*wanted[0], whole=whole)]
-        else:
-            # For small ranges scattered over one block, the round trips would cost more than fetching all of it.
-            segments = Counter(ref for ref, _ in {(one.ref, one.start // SEGMENT_BYTES) for one in wanted})
-            reads = [self._source.read(*one, whole=whole or segments[one.ref] >= _SEGMENTS_MAX) for one in wanted]
-            found = list(await asyncio.gather(*reads))
+        # For small ranges scattered over one block, the round trips would cost more than fetching all of it.
+        segments = Counter(ref for ref, _ in {(one.ref, one.start // SEGMENT_BYTES) for one in wanted})
+        units = [unit or self._block_bytes * (segments[one.ref] >= _SEGMENTS_MAX) for one in wanted]
+        found = await asyncio.gather(*[self._source.read(*one, unit=its) for one, its in zip(wanted, units, strict=True)])
         come = iter(found)
         filled: list[Buffer] = []
         for part in parts:
@@ -220,7 +219,7 @@ class Reader:
             ref = BlockRef(slice_id, number, whole)
             here = self._source.read_now(ref, start, amount)
             if here is not None:
-                parts += here
+                parts.append(here)
             elif extent is None:
                 parts.append(_Wanted(ref, start, amount, None, None))
             else:
@@ -242,21 +241,26 @@ class Reader:
                 with memoryview(block) as view:
                     parts.append(bytes(view[start : start + amount]))
 
-    def _prefetch(self, stream: SequentialReader) -> None:
-        end = self._sizes()[1]
-        ahead = self._ahead.extend(stream, end)
-        if ahead is None:
-            return
-        for chunk, pos, length in chunk_ranges(*ahead):
+    def _prefetch(self, stream: Stream, offset: int, *, waits: bool) -> None:
+        start, end = self._ahead.plan(stream, offset, waits=waits)
+        for chunk, pos, length in chunk_ranges(start, max(min(end, self._sizes()[1]) - start, 0)):
             known = self._maps.get(chunk)
             if known is None:
-                stream.fetched_to = chunk * CHUNK_BYTES + pos  # the first read of the chunk fetches the map
+                stream.fetched_to = chunk * CHUNK_BYTES + pos
+                if self._mapping is None or self._mapping.done():
+                    self._mapping = self._source.background.start(self._map_ahead(chunk))
                 return
             for at, amount, extent, off in extent_ranges(known.extents, pos, length):
                 if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
                     continue
-                for number, _, _, whole in block_ranges(extent.size, off, amount, self._block_bytes):
-                    self._source.prefetch(BlockRef(extent.slice, number, whole), Place(self._ino, chunk * CHUNK_BYTES + at))
+                place = Place(self._ino, chunk * CHUNK_BYTES + at)
+                for number, first, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
+                    span = Span(first, first + count).widened(stream.unit, size)._replace(start=first)
+                    self._source.prefetch(BlockRef(extent.slice, number, size), span, place)
+
+    async def _map_ahead(self, chunk: int) -> None:
+        with contextlib.suppress(FsError):  # the read that needs the map reports it
+            await self._maps.load(chunk, chunk, self._sizes()[1])
 
 
 def _zeros(parts: list[Buffer | _Wanted], length: int) -> None:

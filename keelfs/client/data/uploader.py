@@ -1,33 +1,29 @@
 """Uploads blocks to the object store. Worker threads encode and put them.
 
-Temporary errors of the store are retried with growing pauses until the deadline; writers wait meanwhile and then succeed. A
-permanent error becomes the errno that fsync(2) and close(2) return.
+Writers wait while the store has transient errors (blocks/store_requests.py). A permanent error becomes the errno that fsync(2)
+and close(2) return.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Executor
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any, Final, NamedTuple
 
-from keelfs.base.clock import Clock
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
-from keelfs.objects.block import BlockId, Buffer, Proof, prove
+from keelfs.objects.block import BlockId, Proof, prove
 from keelfs.objects.durations import Waits
 from keelfs.objects.layout import object_key, object_keys
 from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectStore, ObjectStoreError, ObjectStoreFull, UrlNeeded
-
-if TYPE_CHECKING:
-    from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.group.cache_group import CacheGroup
 
 _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
     ObjectStoreFull: errno.ENOSPC,
@@ -38,57 +34,62 @@ _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
 _log = get_logger(__name__)
 
 
+class Encoded(NamedTuple):
+    """A block's object."""
+
+    data: Buffer
+    proof: Proof
+
+
 class Uploader:
+    """`stored` is told of each object that the store has taken, so that a cache can keep it."""
+
     def __init__(
         self,
         store: ObjectStore,
         settings: DataSettings,
-        cache: BlockCache | None,
-        threads: Executor,
-        clock: Clock,
+        requests: StoreRequests,
         urls: UrlSource | None = None,
         waits: Waits | None = None,
-        group: CacheGroup | None = None,
+        stored: Callable[[BlockRef, Encoded], Awaitable[None]] | None = None,
     ) -> None:
-        self._group = group
-        self._waits = waits or Waits()
-        self._urls = urls
         self._store = store
         self._settings = settings
-        self._cache = cache
-        self._threads = threads
-        self._clock = clock
-        self._retry_policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=settings.upload_deadline_s)
+        self._requests = requests
+        self._urls = urls
+        self._waits = waits or Waits()
+        self._stored = stored
         self._background = BackgroundTasks()
         self.uploaded_bytes = 0
-        self.retries = 0
 
-    async def put(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
-        """Make a block durable, and return its digest for the commit. Raises FsError if the store refuses, the deadline has
-        passed, or `given_up` returns true."""
-        wait = self._waits.begin()
+    async def put(
+        self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool], room: memoryview | None = None
+    ) -> bytes:
+        """Make a block durable, and return its digest for the commit. `room`: see block.encode. Raises FsError if the store
+        refuses, the deadline has passed, or `given_up` returns true."""
+        ref, wait = BlockRef(slice_id, number, len(payload)), self._waits.begin()
+        key = object_key(self._settings.volume, *ref)
         try:
-            return await self._retry(slice_id, number, payload, given_up)
+            # Once for all attempts: an earlier one may still arrive, and must not replace the object by other bytes.
+            encoded = await self._requests.workers.run(self._encode, ref, payload, room)
+            encoded = await self._requests.retried(partial(self._attempt, key, ref, payload, encoded), given_up)
+            self.uploaded_bytes += len(payload)
+            if self._stored is not None:
+                await self._stored(ref, encoded)
+        except ObjectStoreError as error:
+            _log.error("cannot write to the object store", key=key, error=str(error))
+            raise FsError(_ERRNO.get(type(error), errno.EIO), str(error)) from error
         finally:
             self._waits.end(wait)
+        return encoded.proof.digest
 
-    async def _retry(self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool]) -> bytes:
-        key = object_key(self._settings.volume, slice_id, number, len(payload))
-        block_id = BlockId(self._settings.uuid, slice_id, number, len(payload))
-        backoff = Backoff(self._retry_policy, clock=self._clock.time)
-        while True:
-            try:
-                digest = await self._attempt(key, payload, block_id)
-                self.uploaded_bytes += len(payload)
-                return digest
-            except ObjectStoreError as error:
-                if given_up() or not error.transient or backoff.is_exhausted:
-                    _log.error("cannot write to the object store", key=key, error=str(error))
-                    raise FsError(_ERRNO.get(type(error), errno.EIO), str(error)) from error
-                if not self.retries or self._retry_policy.delay_s(backoff.retries) == self._retry_policy.max_s:
-                    _log.warning("the object store accepts no data; trying again", key=key, error=str(error))
-                self.retries += 1
-                await self._clock.sleep(backoff.next())
+    async def discard(self, slice_id: int, size: int) -> None:
+        """Remove the objects of a slice that was never committed. A failure leaves garbage, which is harmless."""
+        keys = object_keys(self._settings.volume, slice_id, size, self._settings.block_bytes)
+        try:
+            await self._requests.workers.run(self._store.delete, keys)
+        except ObjectStoreError as error:
+            _log.warning("cannot remove the objects of abandoned data", slice=slice_id, error=str(error))
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task in the background. Only `settle` waits for it."""
@@ -98,42 +99,32 @@ class Uploader:
         """Wait for all background tasks."""
         await self._background.wait()
 
-    async def _attempt(self, key: str, payload: Buffer, block_id: BlockId) -> bytes:
-        """Raises ObjectStoreError."""
-        ref = BlockRef(block_id.slice, block_id.number, block_id.size)
-        run = asyncio.get_running_loop().run_in_executor
-        parts: Sequence[Buffer] = ()
+    async def _attempt(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
+        """Returns the object that the store has. Raises ObjectStoreError."""
         for left in reversed(range(RENEWALS_MAX)):
             if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
-                parts = parts or await run(self._threads, self._settings.codec.encode, payload, block_id)
-                await self._urls.for_writing(ref, sum(map(len, parts)))
+                await self._urls.for_writing(ref, len(encoded.data))
             try:
-                parts, proof = await run(self._threads, self._put, key, payload, block_id, parts)
-                if self._group is not None:
-                    await self._group.offer(ref, (*parts, proof.hashes))
-                return proof.digest
+                return await self._requests.send(partial(self._put, key, ref, payload, encoded), len(encoded.data))
             except UrlNeeded:
                 if not left:
                     raise
         raise AssertionError("the last attempt returns or raises")
 
-    def _put(self, key: str, payload: Buffer, block_id: BlockId, parts: Sequence[Buffer]) -> tuple[Sequence[Buffer], Proof]:
-        parts = parts or self._settings.codec.encode(payload, block_id)
+    # in worker threads
+
+    def _encode(self, ref: BlockRef, payload: Buffer, room: memoryview | None) -> Encoded:
+        block_id = BlockId(self._settings.uuid, *ref)
+        data = self._settings.codec.encode(payload, block_id, room)
+        return Encoded(data, prove(data, block_id))
+
+    def _put(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
         try:
-            self._store.put(key, parts)
-        except ObjectExists as exists:  # an earlier attempt may have stored the same payload, encrypted with another key
+            self._store.put(key, (encoded.data,))
+        except ObjectExists as exists:  # an earlier flush may have stored the same payload, encrypted with another key
+            block_id = BlockId(self._settings.uuid, *ref)
             if not self._settings.codec.holds(exists.found, block_id, payload):
                 raise
-            parts = (exists.found,)
-            self._store.put(key, parts)  # for a second store
-        if self._cache is not None and (self._group is None or not self._group.settings.weight):
-            self._cache.add(key, parts)
-        return parts, prove(parts, block_id)
-
-    async def discard(self, slice_id: int, size: int) -> None:
-        """Remove the objects of a slice that was never committed. A failure leaves garbage, which is harmless."""
-        keys = object_keys(self._settings.volume, slice_id, size, self._settings.block_bytes)
-        try:
-            await asyncio.get_running_loop().run_in_executor(self._threads, self._store.delete, keys)
-        except ObjectStoreError as error:
-            _log.warning("cannot remove the objects of abandoned data", slice=slice_id, error=str(error))
+            self._store.put(key, (exists.found,))  # for a second store
+            return Encoded(exists.found, prove(exists.found, block_id))
+        return encoded

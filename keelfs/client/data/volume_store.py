@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.objects import block
@@ -23,7 +24,7 @@ from keelfs.objects.foreign import reference
 from keelfs.objects.foreign.reference import Reference
 from keelfs.objects.foreign.sources import Sources
 from keelfs.objects.layout import payload_bytes
-from keelfs.objects.object_store import NowaitReads, ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, SecondCopies
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, SecondCopies
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 
@@ -38,7 +39,7 @@ _log = get_logger(__name__)
 
 
 class VolumeStore:
-    """An ObjectStore, with NowaitReads, SecondCopies and InPlaceReads. It opens the first store. Raises ObjectStoreError."""
+    """An ObjectStore, with SecondCopies and InPlaceReads. It opens the first store. Raises ObjectStoreError."""
 
     def __init__(self, settings: VolumeSettings, urls: UrlSource | None = None) -> None:
         """`urls`: used instead of keys while the settings say so."""
@@ -47,7 +48,6 @@ class VolumeStore:
         self._settings = settings
         self._opened = _places(settings)
         self._now = _open(settings, urls)
-        self._nowait = self._now if isinstance(self._now, NowaitReads) else None  # isinstance is slower than the read
         self._past: list[ObjectStore] = []
         self._lock = threading.Lock()
         self.sources = Sources(settings.sources)
@@ -70,7 +70,6 @@ class VolumeStore:
                     _log.info("the volume's store has changed", store=wanted[0])
                     self._past.append(self._now)
                     self._now, self._opened = opened, wanted
-                    self._nowait = opened if isinstance(opened, NowaitReads) else None
         return self._now
 
     def primary(self) -> ObjectStore:
@@ -90,10 +89,10 @@ class VolumeStore:
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         self._timed("put", lambda: self._store().put(key, parts))
 
-    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)
 
-    def _get(self, key: str, offset: int, length: int | None) -> bytes:
+    def _get(self, key: str, offset: int, length: int | None) -> Buffer:
         """A mount that was away during a move needs its uncommitted objects from the store that it knew, to set files aside."""
         try:
             return self._store().get(key, offset, length)
@@ -103,13 +102,13 @@ class VolumeStore:
                     return store.get(key, offset, length)
             raise
 
-    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """See SecondCopies."""
         store = self._store()
         get = store.get_again if isinstance(store, SecondCopies) else store.get
         return self._followed(key, self._timed("get", lambda: get(key, offset, length)), offset, length)
 
-    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> bytes | None:
+    def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
         """See InPlaceReads."""
         found = self._references.get(key)
         if found is None and look and (found := self.reference(key)) is not None:
@@ -120,19 +119,15 @@ class VolumeStore:
         """What a block's object refers to, if it is a reference."""
         return reference.parse(self.get(key, 0, REFERENCE_BYTES + 1), self._settings.objects("").block(key))
 
-    def _followed(self, key: str, data: bytes, offset: int, length: int | None) -> bytes:
+    def _followed(self, key: str, data: Buffer, offset: int, length: int | None) -> Buffer:
         if len(data) != REFERENCE_BYTES or offset or length is not None or payload_bytes(key) is None:
             return data
         block_id = self._settings.objects("").block(key)
         found = reference.parse(data, block_id)
-        return data if found is None else b"".join(block.encode(self._from_source(found, 0, block_id.size), block_id))
+        return data if found is None else block.encode(self._from_source(found, 0, block_id.size), block_id)
 
-    def _from_source(self, found: Reference, start: int, length: int) -> bytes:
+    def _from_source(self, found: Reference, start: int, length: int) -> Buffer:
         return self._timed("get", lambda: self.sources.read(found, start, length)[0])
-
-    def read_nowait(self, key: str, offset: int, into: memoryview) -> int:
-        """See NowaitReads."""
-        return self._nowait.read_nowait(key, offset, into) if self._nowait is not None else -1
 
     def size(self, key: str) -> int:
         return self._timed("other", lambda: self._store().size(key))

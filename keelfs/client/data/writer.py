@@ -200,11 +200,11 @@ class Writer:
     async def _upload(self, carrier: Carrier, number: int) -> None:
         payload = carrier.blocks[number]
         assert payload is not None
-        size = len(payload)
+        size, room = carrier.held(number), carrier.room(number)
         try:
             if not carrier.slice:
                 await self._number(carrier)
-            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone)
+            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone, room)
             carrier.uploaded(number)
         except FsError as error:
             if not carrier.gone:
@@ -254,7 +254,7 @@ class Writer:
     def _discard(self, extents: Sequence[DirtyExtent]) -> list[asyncio.Task[None]]:
         """Release extents that will never be committed. After their uploads, delete objects that no other extent uses."""
         for extent in extents:
-            self._budget.give(extent.length - extent.frozen)  # frozen blocks leave the budget when their upload ends
+            self._budget.give(extent.unfrozen_bytes)  # frozen blocks leave the budget when their upload ends
             if extent.is_inline and extent.slice and not extent.unsure:
                 self._service.settled(extent.slice)
         uploading = [carrier for carrier in _carriers(extent for extent in extents if extent.frozen) if carrier.gone]
@@ -362,7 +362,7 @@ class Writer:
             self._service.settled(carrier.slice)
         for extent in batch:
             if self.dirty.remove(extent) and extent.is_inline:
-                self._budget.give(extent.length)
+                self._budget.give(extent.unfrozen_bytes)
         last = slices[-1]
         # The leader puts appended data at the true end of the file, which another mount may have moved.
         moved = append and attr.fields.size != last.chunk * CHUNK_BYTES + last.pos + last.length

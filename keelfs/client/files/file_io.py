@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import Recent
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
 from keelfs.client.data.writer import RELIEFS_MAX
@@ -35,16 +36,7 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
-from keelfs.client.operations import (
-    FATTR_KILL_SUIDGID,
-    FATTR_SIZE,
-    IMMUTABLE_FL,
-    OPEN_KILL_PRIV,
-    SYNC_FL,
-    Buffer,
-    Caller,
-    Opened,
-)
+from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
 from keelfs.client.session.terms import Terms
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
 from keelfs.protos import meta_pb2 as pb

@@ -242,7 +242,7 @@ class SetAsideFiles:
     async def _store(self, ino: int, offset: int, block: bytes) -> None:
         number, (chunk, pos), size = await self.meta.slice_ids.next(), divmod(offset, CHUNK_BYTES), len(block)
         try:
-            digest = await self._data.pack_uploader.put(number, 0, block, lambda: True)
+            digest = await self._data.transfers.pack_uploader.put(number, 0, block, lambda: True)
             new = pb.NewSlice(chunk=chunk, pos=pos, slice=number, size=size, len=size, digests=digest)
             await self._change(commit_slices=pb.CommitSlices(ino=ino, slices=[new]))
         finally:

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, TypeVar
 
+from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group import protocol
@@ -24,7 +25,7 @@ from keelfs.client.group.relay import Lingering, Transfer, Wave
 from keelfs.client.group.rights import Rights
 from keelfs.client.group.settings import GroupSettings
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt, Buffer
+from keelfs.objects.block import BlockCorrupt
 from keelfs.objects.layout import ORIGIN_SHIFT
 from keelfs.objects.local_dir import pread_nowait
 from keelfs.objects.slices import CHUNK_BYTES

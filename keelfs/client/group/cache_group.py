@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from typing import Final
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.tasks import BackgroundTasks, cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
@@ -38,7 +39,7 @@ from keelfs.client.group.rights import Rights
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt, Buffer, Trailer
+from keelfs.objects.block import BlockCorrupt, Trailer
 from keelfs.objects.object_store import ObjectStore
 
 _JOIN_S: Final = 3.0
@@ -120,17 +121,17 @@ class CacheGroup:
 
     # reading
 
-    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> list[Buffer] | None:
+    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> memoryview | None:
         """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
         found = await self._read(Request(Op.FETCH, ref, place, first, count))
         return None if found is None else found[1]
 
-    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, list[Buffer]] | None:
+    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, memoryview] | None:
         """The verified object as stored, and the payload of its segments. Raises FsError only for a missing key."""
         found = await self._read(Request(Op.FETCH, ref, place))
         return None if found is None else (found[0][: -block.hashes_bytes(ref.size)], found[1])
 
-    async def _read(self, request: Request) -> tuple[memoryview, list[Buffer]] | None:
+    async def _read(self, request: Request) -> tuple[memoryview, memoryview] | None:
         """The answer, and the payload of its segments."""
         owner = self.owner(request.ref)
         digest = b"" if owner is None else self.digests.known(request.ref) or await self.digests.of(request.ref, request.place)
@@ -160,7 +161,7 @@ class CacheGroup:
         self.misses += 1
         return None
 
-    async def _verify(self, request: Request, digest: bytes, data: memoryview) -> list[Buffer]:
+    async def _verify(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
         if len(data) <= SMALL_BYTES:
             try:
                 return self._verified(request, digest, data)
@@ -168,7 +169,7 @@ class CacheGroup:
                 pass  # the key is new, and only a thread may read it
         return await self._loop.run_in_executor(self._threads, self._verified, request, digest, data)
 
-    def _verified(self, request: Request, digest: bytes, data: memoryview) -> list[Buffer]:
+    def _verified(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
         trailer, hashes = self._trailer(request.ref, digest, bytes(data[-request.end_bytes :]))
         if request.segments:
             return block.verify_by_hashes(trailer, hashes, request.first, request.segments, data)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Self, TypeVar
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError
-from keelfs.objects.block import Buffer
 
 T = TypeVar("T")
 

@@ -18,6 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Final
 
+from keelfs.base import buffers
+from keelfs.base.buffers import Buffer
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.block_cache import UNVERIFIED, BlockCache
 from keelfs.client.blocks.memory import BlockRef
@@ -28,7 +30,7 @@ from keelfs.client.group.peers import Peers
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt, Buffer
+from keelfs.objects.block import BlockCorrupt
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError, SecondCopies, UrlNeeded
 
 _LOADS_MAX: Final = 4096  # including those that wait for their turn
@@ -71,7 +73,7 @@ class Holdings:
         self._membership = membership
         self._peers = peers
         self._loop = asyncio.get_running_loop()
-        turns = max(min(settings.read_threads, _FETCHING_BYTES_MAX // settings.block_bytes), 1)
+        turns = max(min(settings.requests_max, _FETCHING_BYTES_MAX // settings.block_bytes), 1)
         self._turns = asyncio.Semaphore(turns)
         self._threads = ThreadPoolExecutor(2 * turns, thread_name_prefix="group-fetch")
         self._loads: Lingering[Load] = Lingering()
@@ -216,12 +218,12 @@ class Holdings:
                         return held
         return None
 
-    def _hashed(self, key: str, data: bytes | None) -> bytes | None:
+    def _hashed(self, key: str, data: Buffer | None) -> Buffer | None:
         """The holding for an object, unless that is damaged. Blocks."""
         if data is not None:
             with contextlib.suppress(BlockCorrupt):
                 block.check(data, block_id := self._objects.block(key))
-                return data + block.prove((data,), block_id).hashes
+                return buffers.joined((data, block.prove(data, block_id).hashes))
         return None
 
     async def _checked(self, ref: BlockRef, data: memoryview | None) -> Buffer | None:

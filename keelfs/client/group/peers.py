@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
@@ -23,7 +24,6 @@ from keelfs.client.group.placement import Member
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Transfer
 from keelfs.client.group.settings import GroupSettings
-from keelfs.objects.block import Buffer
 
 PAUSE_S: Final = 1.0
 UNFIT_PAUSE_S: Final = 30.0

@@ -44,7 +44,7 @@ class Statistics:
         self.mountpoint = mountpoint
         self.meta = meta
         self.dirs = dirs
-        self.requests = RequestMeter(data.fetches, data.uploads, meta.root)
+        self.requests = RequestMeter(data.transfers.fetches, data.transfers.uploads, meta.root)
         self._aside_files = aside_files
         self._version = version
         self._store = store
@@ -70,7 +70,7 @@ class Statistics:
             report.journal_changes = len(journal)
             report.dirty_bytes += 0 if journal.packer is None else journal.packer.unstored_bytes
         report.longest_store_wait_ms = round(
-            1000 * max(self._data.fetches.longest_s(now_s), self._data.uploads.longest_s(now_s))
+            1000 * max(self._data.transfers.fetches.longest_s(now_s), self._data.transfers.uploads.longest_s(now_s))
         )
         report.connected = self.meta.connected
         report.rss_bytes = _rss_bytes()

@@ -61,7 +61,7 @@ class Blocks:
             return (await self._codec.await_inline(known.inline.get(extent.slice, b"")))[off : off + amount]
         number, start, count, size = next(block_ranges(extent.size, off, amount, self._block_bytes))
         ref = BlockRef(extent.slice, number, size)
-        return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0), whole=False))
+        return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0)))
 
     async def _map(self, ino: int, chunk: int) -> ChunkMap:
         tick = 0 if self._cache is None else self._cache.attrs.tick

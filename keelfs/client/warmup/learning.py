@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from keelfs.base.clock import Clock
-from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.file_data import StoredFile
@@ -17,16 +16,12 @@ from keelfs.client.warmup.samples import SAMPLE_BYTES_MAX, SamplePrefetch
 class Learning:
     """Implements data_path.ReadObserver."""
 
-    def __init__(
-        self, meta: MetaApi, blocks: Blocks, loader: Loader, cache: BlockCache, settings: DataSettings, clock: Clock
-    ) -> None:
-        self._cache = cache
-        self._objects = settings.objects
+    def __init__(self, meta: MetaApi, blocks: Blocks, loader: Loader, settings: DataSettings, clock: Clock) -> None:
         self._models = ModelPrefetch(blocks, loader)
         self._samples = SamplePrefetch(meta, blocks, loader, clock, settings.inline_bytes)
 
-    def waits(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
-        if self._models.is_over(file.ino) or self._cache.holds(self._objects.key(*ref)):
+    def missed(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
+        if self._models.is_over(file.ino):
             return
         if file.size > SAMPLE_BYTES_MAX:
             self._models.missed(file.ino, file.size, offset, ref)

@@ -13,6 +13,7 @@ from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_tier import NoUrl
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.warmup.blocks import WarmupBlock
 from keelfs.client.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
@@ -31,7 +32,7 @@ class Loader(abc.ABC):
 
     def __init__(self, settings: DataSettings, clock: Clock) -> None:
         self._clock = clock
-        loading_bytes = min(_LOADING_BYTES_MAX, settings.cached_bytes_max)
+        loading_bytes = min(_LOADING_BYTES_MAX, settings.buffer_bytes // 3)
         self._slots = asyncio.Semaphore(max(2, min(_LOADS_MAX, loading_bytes // settings.block_bytes)))
         self._loading: dict[BlockRef, asyncio.Task[bool]] = {}
         self._full_until_s = -math.inf
@@ -99,16 +100,11 @@ class DiskLoader(Loader):
         return self.cache.holds(block.key, renew=True)
 
     async def _load(self, block: WarmupBlock) -> bool:
-        refusals = self.cache.refusals
-        for _ in range(2):  # the first may join a reader's fetch, whose block is only queued for the cache, or not even that
-            if not await self._source.keep(block.ref, block.place):
-                raise FsError(RELAYED, f"the grant allows no URL for {block.key}")
-            if not self.cache.holds(block.key):
-                await asyncio.to_thread(self.cache.settle)
-            if self.cache.holds(block.key):
+        try:
+            if await self._source.keep(block.ref, block.place):
                 return True
-        if refusals == self.cache.refusals:
-            return True  # the other loads have evicted it already
+        except NoUrl as error:
+            raise FsError(RELAYED, str(error)) from error
         self._refused()
         raise FsError(NO_ROOM, f"the disk cache cannot keep {block.key}")
 

@@ -87,7 +87,7 @@ async def warming(
             answers.disk = DiskWarmer(blocks, disk, files.root)
             stack.callback(asyncio.create_task(answers.disk.keep_sweeping(clock)).cancel)
             if learns:
-                data.observer = learning = Learning(files.cache.meta, blocks, group_prefetch or disk, cache, settings, clock)
+                data.observer = learning = Learning(files.cache.meta, blocks, group_prefetch or disk, settings, clock)
                 stack.push_async_callback(learning.close)
         files.attributes.virtual = answers
         yield

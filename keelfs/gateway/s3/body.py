@@ -11,7 +11,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import anycrc
-import google_crc32c
+from crc32c import crc32c
 
 from keelfs.api.file_handle import PIECE_BYTES
 from keelfs.gateway.record import CHECKSUM
@@ -56,7 +56,7 @@ class _Crc:
 _nvme: Final = cache(lambda: anycrc.Model("CRC64-NVME").calc)
 _ALGORITHMS: Final[dict[str, Callable[[], Any]]] = {
     f"{CHECKSUM}crc32": lambda: _Crc(zlib.crc32, 4),
-    f"{CHECKSUM}crc32c": lambda: _Crc(lambda data, value: google_crc32c.extend(value, data), 4),
+    f"{CHECKSUM}crc32c": lambda: _Crc(crc32c, 4),
     f"{CHECKSUM}crc64nvme": lambda: _Crc(_nvme(), 8),
     f"{CHECKSUM}sha1": lambda: hashlib.sha1(usedforsecurity=False),
     f"{CHECKSUM}sha256": hashlib.sha256,

@@ -12,8 +12,9 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
-import google_crc32c
+from crc32c import crc32c
 
+from keelfs.base.buffers import Buffer
 from keelfs.objects import block
 from keelfs.objects.block import FOOTER, MAGIC, REFERENCE_BYTES, REFERENCE_VERSION, BlockId
 
@@ -42,9 +43,9 @@ def encode(reference: Reference, block_id: BlockId) -> bytes:
     return _with_footer(text.ljust(_TEXT_BYTES), block_id)
 
 
-def parse(data: bytes, block_id: BlockId) -> Reference | None:
+def parse(found: Buffer, block_id: BlockId) -> Reference | None:
     """The reference in a whole object. None unless it is an intact reference, and that of this block."""
-    if len(data) != REFERENCE_BYTES or data != _with_footer(data[:_TEXT_BYTES], block_id):
+    if len(found) != REFERENCE_BYTES or (data := bytes(found)) != _with_footer(data[:_TEXT_BYTES], block_id):
         return None
     try:
         fields = json.loads(data[:_TEXT_BYTES].decode())
@@ -56,7 +57,7 @@ def parse(data: bytes, block_id: BlockId) -> Reference | None:
     return reference if is_valid and reference.etag else None
 
 
-def check(data: bytes, block_id: BlockId) -> None:
+def check(data: Buffer, block_id: BlockId) -> None:
     """Like block.check, for code that copies or checks the objects of a store: it accepts a reference, too."""
     if parse(data, block_id) is None:
         block.check(data, block_id)
@@ -64,4 +65,4 @@ def check(data: bytes, block_id: BlockId) -> None:
 
 def _with_footer(text: bytes, block_id: BlockId) -> bytes:
     head = text + FOOTER.pack(MAGIC, REFERENCE_VERSION, 0, 0, 0, _TEXT_BYTES, block_id.size, 0)[:-_CRC_BYTES]
-    return head + int(google_crc32c.value(head)).to_bytes(_CRC_BYTES, "little")
+    return head + crc32c(head).to_bytes(_CRC_BYTES, "little")

@@ -20,7 +20,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import google_crc32c
 from google.protobuf.internal import api_implementation
 
 from keelfs.admin.doctor import facts
@@ -96,7 +95,7 @@ def _user_mounts() -> facts.UserMounts:
 def _python() -> facts.Python:
     # Distributions optimize their interpreter, and not all of them record it.
     is_optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
-    kinds = {"protobuf": api_implementation.Type(), "google-crc32c": google_crc32c.implementation}
+    kinds = {"protobuf": api_implementation.Type()}
     return facts.Python(platform.python_version(), is_optimised, tuple(name for name in kinds if kinds[name] == "python"))
 
 

@@ -1,0 +1,79 @@
+"""Allocates and copies large buffers without holding the interpreter lock for long.
+
+The C allocator is the pool. Python, obstore and the compressors all allocate from it, and a buffer returns to it when its last
+view is gone. So no code has to release a buffer, and none can reuse one too early.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import Final
+
+Buffer = bytes | bytearray | memoryview
+
+#: From this size on, a copy releases the lock. For less, the calls through ctypes take longer than the copy.
+LARGE_BYTES: Final = 128 << 10
+
+# mallopt(3)
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_MMAP_THRESHOLD_MAX: Final = 32 << 20
+_INT_MAX: Final = 2**31 - 1
+
+_PyBuffer: Final = ctypes.c_void_p * 16  # has room for a Py_buffer, whose first field is the address
+_new_bytearray: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
+    ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
+)
+_get_buffer: Final = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, _PyBuffer, ctypes.c_int)(
+    ("PyObject_GetBuffer", ctypes.pythonapi)
+)
+_release_buffer: Final = ctypes.PYFUNCTYPE(None, _PyBuffer)(("PyBuffer_Release", ctypes.pythonapi))
+
+
+def allocate(size: int) -> memoryview:
+    """A writable buffer that is **not cleared**: it may hold any earlier data of this process. Expose only what you wrote."""
+    return memoryview(_new_bytearray(None, size))
+
+
+def copy(target: memoryview, source: memoryview) -> None:
+    """Like `target[:] = source`, for views of bytes that nobody releases meanwhile."""
+    size = len(source)
+    if size < LARGE_BYTES or size != len(target) or target.readonly:
+        target[:] = source  # raises for the last two
+    else:
+        ctypes.memmove(_address(target), _address(source), size)
+
+
+def joined(parts: Sequence[Buffer]) -> Buffer:
+    """The parts in one buffer. A single part is not copied."""
+    if len(parts) == 1:
+        return parts[0]
+    size = sum(map(len, parts))
+    if size < LARGE_BYTES:
+        return b"".join(parts)
+    whole, at = allocate(size), 0
+    for part in parts:
+        copy(whole[at : at + len(part)], memoryview(part))
+        at += len(part)
+    return whole
+
+
+def pool_freed_buffers(limit_bytes: int) -> None:
+    """Let the allocator keep up to `limit_bytes` of freed buffers for all threads together. By default, glibc returns them to
+    the kernel, which then spends a quarter of a transfer on clearing new pages.
+
+    This changes the whole process, so commands call it and the library does not. Call it before threads start."""
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none
+    if mallopt is not None:
+        mallopt(_M_ARENA_MAX, 1)
+        mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)
+        mallopt(_M_TRIM_THRESHOLD, min(limit_bytes, _INT_MAX))
+
+
+def _address(view: memoryview) -> int:
+    """It stays valid as long as `view` does. `from_buffer` of ctypes refuses views that are read-only."""
+    described = _PyBuffer()
+    _get_buffer(view, described, 0)
+    address = described[0] or 0
+    _release_buffer(described)
+    return address

@@ -1,0 +1,130 @@
+"""The disk cache as a tier. It verifies what it reads, removes damaged files, and keeps what the further tiers deliver.
+
+A reader never waits for a write to the cache. If the disks are slower than the store, some blocks are not cached.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from keelfs.base.bounded import BoundedMap
+from keelfs.base.buffers import Buffer
+from keelfs.base.clock import Clock
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.tier import Fetch, Found, Span, Tier
+from keelfs.objects.block import BlockCorrupt
+from keelfs.objects.codec import Segments
+
+#: A cache group answers a random read about as fast as a thread finds that the disk lacks the block. So that is remembered.
+_ABSENT_S: Final = 10.0
+_ABSENT_MAX: Final = 1 << 16
+
+
+class DiskTier:
+    """A Tier. `missed` is told of each fetch that goes on to `further`. Queued writes reserve `memory`."""
+
+    def __init__(
+        self,
+        cache: BlockCache,
+        further: Tier,
+        settings: DataSettings,
+        memory: BlockMemory,
+        clock: Clock,
+        missed: Callable[[Fetch], None] = lambda fetch: None,
+    ) -> None:
+        self._cache = cache
+        self._further = further
+        self._objects = settings.objects
+        self._codec = settings.codec
+        self._memory = memory
+        self._clock = clock
+        self._missed = missed
+        self._writing: dict[BlockRef, asyncio.Future[bool | None]] = {}
+        self._writing_bytes = 0
+        self._absent_until_s: BoundedMap[BlockRef, float] = BoundedMap(_ABSENT_MAX)
+        self.hits = self.misses = 0
+
+    async def read(self, fetch: Fetch) -> Found:
+        ref = fetch.ref
+        if ref in self._writing:
+            await asyncio.wait([self._writing[ref]])
+        if fetch.is_whole or self._absent_until_s.get(ref, 0.0) <= self._clock.time():
+            key = self._objects.key(*ref)
+            found = await self._cache.run(key, partial(self._load, key, fetch.span, None if fetch.is_warming else fetch.least))
+            if found is not None:
+                self.hits += 1
+                return found
+        self.misses += 1
+        self._missed(fetch)
+        found = await self._further.read(fetch)
+        if found.stored is None:
+            if self._absent_until_s.get(ref, 0.0) <= self._clock.time():
+                self._absent_until_s.put(ref, self._clock.time() + _ABSENT_S)
+        elif fetch.is_warming:
+            return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, displaces=True)))
+        elif self._has_room:
+            self._write(ref, found.start, found.stored, displaces=True)
+        return found
+
+    def written(self, ref: BlockRef, data: Buffer) -> None:
+        """Keep an object that this process has uploaded, but only in free space: it may never be read."""
+        if self._has_room:
+            self._write(ref, 0, data, displaces=False)
+
+    async def settle(self) -> None:
+        """Wait for the writes that are queued."""
+        if self._writing:
+            await asyncio.wait(self._writing.values())
+
+    @property
+    def _has_room(self) -> bool:
+        return self._writing_bytes < self._memory.limit_bytes // 4
+
+    def _write(self, ref: BlockRef, start: int, stored: Buffer | Segments, *, displaces: bool) -> asyncio.Future[bool | None]:
+        key = self._objects.key(*ref)
+        if isinstance(stored, Segments):
+            starts, size = stored.trailer.starts, len(stored.stored)
+            pieces = [(starts[-1], stored.trailer.encoded), (starts[Span(start, start).segments[0]], stored.stored)]
+            writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces))
+        else:
+            size = len(stored)
+            writing = self._cache.run(key, lambda disk: disk.put(key, (stored,), displaces=displaces))
+
+        def ended(_: object) -> None:
+            self._writing_bytes -= size
+            self._memory.reserve(-size)
+            if self._writing.get(ref) is writing:
+                del self._writing[ref]
+
+        self._absent_until_s.pop(ref, None)
+        self._writing[ref] = writing
+        self._writing_bytes += size
+        self._memory.reserve(size)
+        writing.add_done_callback(ended)
+        return writing
+
+    # in the disk's threads
+
+    def _load(self, key: str, span: Span, least: Span | None, disk: BlockCache) -> Found | None:
+        block_id = self._objects.block(key)
+        try:
+            if span != (0, block_id.size):
+                if (segments := self._codec.read_range(partial(disk.read, key), block_id, *span.segments)) is not None:
+                    return Found(span.start, segments.payload, is_on_disk=True)
+            elif (data := disk.read(key)) is not None:
+                return Found(0, self._codec.decode(data, block_id), is_on_disk=True)
+        except BlockCorrupt:
+            disk.drop(key)
+        for part in filter(None, (None if span == (0, block_id.size) else span, least)):
+            try:
+                if (segments := self._codec.read_range(partial(disk.read_pieces, key), block_id, *part.segments)) is None:
+                    break
+                return Found(part.start, segments.payload)
+            except BlockCorrupt:
+                continue  # most likely a hole: these segments were never fetched
+        return None

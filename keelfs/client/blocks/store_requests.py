@@ -1,0 +1,135 @@
+"""Sends requests to the object store from threads: a limited number at a time, at a limited rate, and again if necessary.
+
+A request is sent again in two cases:
+ - It has failed with a transient error. The pauses grow, and the attempts go on until a deadline.
+ - It takes much longer than the recent requests of its size. This hedged request runs beside the first, and the first answer
+   counts. A budget limits hedged requests, so that they do not add to the load of a store that is slow for everybody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from keelfs.base.clock import Clock
+from keelfs.base.log import get_logger
+from keelfs.base.rate import Pace
+from keelfs.base.retry import Backoff, RetryPolicy
+from keelfs.base.workers import Workers
+from keelfs.objects.object_store import ObjectStoreError
+
+T = TypeVar("T")
+
+#: A request is late after this many times the 90th percentile of its peers, but not before _LATE_MIN_S.
+_LATE_FACTOR: Final = 4
+_LATE_MIN_S: Final = 0.25
+_PEERS: Final = 64
+_PEERS_MIN: Final = 8
+#: Each request earns this part of a hedged one. At most _SAVED_MAX are saved up.
+_EARNED: Final = 0.02
+_SAVED_MAX: Final = 8.0
+_WARN_EVERY_S: Final = 30.0
+
+_log = get_logger(__name__)
+
+
+class Hedging:
+    """Decides when a request is late, and whether it may be sent a second time. Pure logic: no I/O."""
+
+    def __init__(self) -> None:
+        self._durations_s: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_PEERS))
+        self._saved = _SAVED_MAX
+
+    def late_s(self, size: int) -> float | None:
+        """None if too few requests of about `size` bytes have been answered."""
+        peers = self._durations_s[_size_class(size)]
+        return None if len(peers) < _PEERS_MIN else max(_LATE_MIN_S, _LATE_FACTOR * sorted(peers)[len(peers) * 9 // 10 - 1])
+
+    def answered(self, size: int, duration_s: float) -> None:
+        self._durations_s[_size_class(size)].append(duration_s)
+        self._saved = min(self._saved + _EARNED, _SAVED_MAX)
+
+    def spend(self) -> bool:
+        is_allowed = self._saved >= 1
+        self._saved -= is_allowed
+        return is_allowed
+
+
+def _size_class(size: int) -> int:
+    """Sizes within a factor of four are peers. Below 256 KiB, the round trip matters and the size does not."""
+    return ((size >> 18).bit_length() + 1) // 2
+
+
+class StoreRequests:
+    """`workers` should have more than `at_once` threads: a request that has lost a race keeps its thread until it ends."""
+
+    def __init__(self, workers: Workers, clock: Clock, *, at_once: int, timeout_s: float, pace: Pace | None = None) -> None:
+        self.workers = workers
+        self._clock = clock
+        self._turns = asyncio.Semaphore(at_once)
+        self._policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=timeout_s)
+        self._pace = pace or Pace(0)
+        self._hedging = Hedging()
+        self._quiet_until_s = 0.0
+        self.retries = self.hedged = 0
+
+    async def retried(self, attempt: Callable[[], Awaitable[T]], given_up: Callable[[], bool] = bool) -> T:
+        """The result of the first attempt that succeeds. Raises ObjectStoreError: one that is permanent, or the last one after
+        the deadline or when `given_up` returns true."""
+        backoff = Backoff(self._policy, clock=self._clock.time)
+        while True:
+            try:
+                return await attempt()
+            except ObjectStoreError as error:
+                if not error.transient or backoff.is_exhausted or given_up():
+                    raise
+                if self._clock.time() >= self._quiet_until_s:
+                    self._quiet_until_s = self._clock.time() + _WARN_EVERY_S
+                    _log.warning("a request to the object store failed; trying again", error=str(error))
+            self.retries += 1
+            await self._clock.sleep(backoff.next())
+
+    async def send(self, request: Callable[[], T], size: int) -> T:
+        """Make one attempt, which moves about `size` bytes. `request` blocks; it may run twice, and outlive this call."""
+        async with self._turns:
+            if wait_s := self._pace.reserve(size):
+                await self._clock.sleep(wait_s)
+            began_s, late_s = self._clock.time(), self._hedging.late_s(size)
+            result = await (self.workers.run(request) if late_s is None else self._race(request, size, late_s))
+            self._hedging.answered(size, self._clock.time() - began_s)
+            return result
+
+    async def _race(self, request: Callable[[], T], size: int, late_s: float) -> T:
+        """The first result, or the last error."""
+        outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        running: list[asyncio.Future[T]] = []
+
+        def start() -> None:
+            running.append(self.workers.run(request))
+            running[-1].add_done_callback(ended)
+
+        def hedge() -> None:
+            if self._hedging.spend():
+                self.hedged += 1
+                self._pace.reserve(size)  # later requests wait for these bytes
+                start()
+
+        def ended(one: asyncio.Future[T]) -> None:
+            running.remove(one)
+            if one.cancelled():
+                return
+            if (error := one.exception()) is None and not outcome.done():
+                outcome.set_result(one.result())
+            elif error is not None and not running and not outcome.done():
+                outcome.set_exception(error)
+
+        start()
+        timer = self._clock.call_later(late_s, hedge)
+        try:
+            return await outcome
+        finally:
+            timer.cancel()
+            for loser in running:
+                loser.cancel()

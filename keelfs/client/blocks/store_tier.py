@@ -1,0 +1,114 @@
+"""The last tier: the object store.
+
+Rules
+ - Data that fails its checksum is read again, from another copy if the store has one. The damage may have happened in transit.
+ - A missing object raises ObjectMissing. Only the reader knows whether its chunk map is still valid.
+ - A presigned URL is requested here, so cached blocks need none. If the mount may have none, the server reads the needed bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from keelfs.base import buffers
+from keelfs.base.bounded import BoundedMap
+from keelfs.base.buffers import Buffer
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
+from keelfs.client.blocks.tier import Fetch, Found, Span
+from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
+from keelfs.objects.block import BlockCorrupt, Trailer
+from keelfs.objects.codec import Segments
+from keelfs.objects.object_store import InPlaceReads, ObjectDenied, ObjectStore, SecondCopies, UrlNeeded
+
+#: Damaged data is read this many times. If a network damages one answer in twenty, one read in 64 million still fails.
+READS_MAX: Final = 6
+_TRAILERS_MAX: Final = 1024
+
+_Get = Callable[[str, int, int | None], Buffer]
+
+
+class NoUrl(ObjectDenied):
+    """The mount's grant allows no URL for a block, and no program waits for bytes that the server could read for it."""
+
+
+class StoreTier:
+    """A Tier. `urls`: those that `store` uses."""
+
+    def __init__(
+        self, store: ObjectStore, settings: DataSettings, requests: StoreRequests, urls: UrlSource | None = None
+    ) -> None:
+        self._gets = (store.get, store.get_again if isinstance(store, SecondCopies) else store.get)
+        self._in_place = store if isinstance(store, InPlaceReads) else None
+        self._objects = settings.objects
+        self._codec = settings.codec
+        self._requests = requests
+        self._urls = urls
+        self._trailers: BoundedMap[BlockRef, Trailer] = BoundedMap(_TRAILERS_MAX)
+        self.fetched_bytes = 0
+
+    async def read(self, fetch: Fetch) -> Found:
+        try:
+            return await self._undamaged(fetch, fetch.span)
+        except BlockCorrupt:
+            if (least := fetch.least) is None:
+                raise
+        return await self._undamaged(fetch, least)  # each segment has its own checksum, so the needed ones may be intact
+
+    async def _undamaged(self, fetch: Fetch, span: Span) -> Found:
+        for number in range(READS_MAX - 1):
+            try:
+                return await self._requests.retried(partial(self._attempt, fetch, span, self._gets[number % 2]))
+            except BlockCorrupt:
+                self._trailers.pop(fetch.ref, None)
+        return await self._requests.retried(partial(self._attempt, fetch, span, self._gets[1]))
+
+    async def _attempt(self, fetch: Fetch, span: Span, get: _Get) -> Found:
+        for _ in range(RENEWALS_MAX - 1):
+            try:
+                return await self._request(fetch, span, get)
+            except UrlNeeded:
+                continue
+        return await self._request(fetch, span, get)
+
+    async def _request(self, fetch: Fetch, span: Span, get: _Get) -> Found:
+        ref, urls = fetch.ref, self._urls
+        if urls is not None and urls.is_used and not await urls.for_reading(ref, fetch.place):
+            if fetch.need is None or fetch.need.place is None:
+                raise NoUrl(f"the grant allows no URL for {self._objects.key(*ref)}")
+            (start, end), place = fetch.need.span, fetch.need.place
+            return Found(start, memoryview(buffers.joined(await urls.read(ref, place, start, end - start))))
+        found = await self._requests.send(partial(self._load, ref, span, get, self._trailers.get(ref)), span.end - span.start)
+        if isinstance(found.stored, Segments):
+            self._trailers.put(ref, found.stored.trailer)
+        self.fetched_bytes += len(found.stored.stored if isinstance(found.stored, Segments) else found.stored or found.payload)
+        return found
+
+    # in worker threads
+
+    def _load(self, ref: BlockRef, span: Span, get: _Get, trailer: Trailer | None) -> Found:
+        key = self._objects.key(*ref)
+        block_id = self._objects.block(key)
+        if span == (0, ref.size):
+            data = get(key, 0, None)
+            return Found(0, self._codec.decode(data, block_id), data, is_from_store=True)
+        if (found := self._load_in_place(key, span, look=False)) is not None:
+            return found
+        try:
+            segments = self._codec.read_range(partial(get, key), block_id, *span.segments, trailer)
+        except BlockCorrupt:
+            if (found := self._load_in_place(key, span, look=True)) is not None:
+                return found
+            raise
+        assert segments is not None  # a store raises an error where a cache returns None
+        return Found(span.start, segments.payload, segments, is_from_store=True)
+
+    def _load_in_place(self, key: str, span: Span, *, look: bool) -> Found | None:
+        """From an imported object; None if the block is not in one. A reference cannot replace an encrypted block."""
+        if self._in_place is None or not self._codec.is_plain(self._objects.block(key)):
+            return None
+        data = self._in_place.read_in_place(key, span.start, span.end - span.start, look=look)
+        return None if data is None else Found(span.start, memoryview(data), is_from_store=True)

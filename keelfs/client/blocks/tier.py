@@ -1,0 +1,96 @@
+"""The interface of the places that have blocks. A fetch passes down a chain of tiers until one has the bytes:
+
+    BlockSource (memory)  ->  DiskTier  ->  GroupTier  ->  StoreTier
+
+Each tier answers, or asks the next one. On the way back it may keep a copy. A tier returns only verified bytes. Only the last
+one fails: with ObjectStoreError, BlockCorrupt, or FsError if this process lacks the block's key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from keelfs.base.buffers import Buffer
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.url_source import Place
+from keelfs.objects.block import SEGMENT_BYTES, segment_count
+from keelfs.objects.codec import Segments
+
+
+class Span(NamedTuple):
+    """The bytes from `start` to `end` of a block's payload."""
+
+    start: int
+    end: int
+
+    def widened(self, unit: int, size: int) -> Span:
+        """To multiples of `unit`, in a block of `size` bytes."""
+        return Span(self.start - self.start % unit, min(self.end + -self.end % unit, size))
+
+    @property
+    def segments(self) -> tuple[int, int]:
+        """The number of the first segment that it touches, and how many it touches."""
+        first = self.start // SEGMENT_BYTES
+        return first, segment_count(self.end) - first
+
+
+class Need(NamedTuple):
+    """What a program waits for. `place`: of its first byte, or None if the data is not committed."""
+
+    span: Span
+    place: Place | None
+
+
+@dataclass(slots=True, eq=False)
+class Fetch:
+    """A request to the tiers, for `span`: whole segments. A tier that cannot deliver all of it may deliver just `need`.
+
+    Read-ahead and warm-ups have no `need` until a program waits for them."""
+
+    ref: BlockRef
+    span: Span
+    place: Place | None  # entitles to the block's presigned URL, and finds its digest
+    need: Need | None = None
+    for_stream: bool = False
+    is_warming: bool = False  # the fetch ends only when the disk cache has the block, or has refused it
+    _waiting: list[Callable[[Need], None]] = field(default_factory=list)
+
+    @property
+    def is_whole(self) -> bool:
+        return self.span == (0, self.ref.size)
+
+    @property
+    def least(self) -> Span | None:
+        """The segments of `need`, if they are fewer than those of `span`."""
+        least = None if self.need is None else self.need.span.widened(SEGMENT_BYTES, self.ref.size)
+        return None if least == self.span else least
+
+    def when_needed(self, call: Callable[[Need], None]) -> None:
+        """Make the call as soon as a program waits for the fetch, which may be at once, or never."""
+        if self.need is None:
+            self._waiting.append(call)
+        else:
+            call(self.need)
+
+    def is_needed_for(self, need: Need) -> None:
+        if self.need is None:
+            self.need = need
+            for call in self._waiting:
+                call(need)
+
+
+class Found(NamedTuple):
+    """Verified bytes of a block's payload, from `start` on. `stored`: the whole object or the segments that held them, if a
+    nearer tier should keep a copy."""
+
+    start: int
+    payload: memoryview
+    stored: Buffer | Segments | None = None
+    is_from_store: bool = False
+    is_on_disk: bool = False
+
+
+class Tier(Protocol):
+    async def read(self, fetch: Fetch) -> Found: ...

@@ -1,0 +1,122 @@
+"""Connects the parts that move blocks for one client: the memory, the tiers, the uploaders, and their threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.clock import Clock
+from keelfs.base.rate import Pace
+from keelfs.base.workers import Workers
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.disk_tier import DiskTier
+from keelfs.client.blocks.memory import BlockMemory, BlockRef, WriteBudget
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
+from keelfs.client.blocks.store_tier import StoreTier
+from keelfs.client.blocks.tier import Fetch, Tier
+from keelfs.client.blocks.url_source import UrlSource
+from keelfs.client.data.block_source import BlockSource
+from keelfs.client.data.readahead import ReadAhead
+from keelfs.client.data.uploader import Encoded, Uploader
+from keelfs.objects.durations import Waits
+from keelfs.objects.object_store import ObjectStore
+
+if TYPE_CHECKING:
+    from keelfs.client.group.cache_group import CacheGroup
+
+_PACKS_AT_ONCE: Final = 8
+#: Threads for requests that have lost a race, and for encoding while the store hangs.
+_SPARE_THREADS: Final = 16
+
+
+class Transfers:
+    """`missed` is told of each fetch that the disk cache cannot answer. `workers` replaces all threads but the cache's."""
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        settings: DataSettings,
+        clock: Clock,
+        missed: Callable[[Fetch], None],
+        *,
+        cache: BlockCache | None,
+        group: CacheGroup | None,
+        urls: UrlSource | None,
+        workers: Workers | None,
+    ) -> None:
+        self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
+        self._requests: list[StoreRequests] = []
+        down, up = Pace(settings.store.download_bytes_per_s, clock.time), Pace(settings.store.upload_bytes_per_s, clock.time)
+
+        def requests(name: str, at_once: int, pace: Pace) -> StoreRequests:
+            threads = workers or Workers(name, at_once + _SPARE_THREADS)
+            self._requests.append(StoreRequests(threads, clock, at_once=at_once, timeout_s=settings.store.timeout_s, pace=pace))
+            return self._requests[-1]
+
+        self._memory = memory = BlockMemory(settings.buffer_bytes)
+        self.budget = WriteBudget(settings.dirty_bytes_max, memory)
+        self.read_ahead = ReadAhead(settings.block_bytes, settings.window_bytes_max, self._room_to_read_ahead, clock.time)
+        self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
+
+        self._store = StoreTier(store, settings, requests("fetch", settings.requests_max, down), urls)
+        tier: Tier = self._store
+        if group is not None:
+            from keelfs.client.group.tier import GroupTier  # here: most mounts need none of its imports
+
+            tier = GroupTier(group, tier)
+        self._disk = None if cache is None else DiskTier(cache, tier, settings, memory, clock, missed)
+        self.source = BlockSource(self._disk or tier, settings, memory, self.fetches, has_disk=cache is not None)
+        self.uploader, self.pack_uploader = (
+            Uploader(store, settings, requests(name, at_once, up), urls, self.uploads, self._stored)
+            # Other mounts may wait for the packs of small files, so these must not queue behind large files.
+            for name, at_once in (("upload", settings.requests_max // 2), ("pack", _PACKS_AT_ONCE))
+        )
+
+        # Compaction has its own turns and memory, so that it does not disturb readers and writers.
+        own_memory = BlockMemory(6 * settings.block_bytes)
+        tier = StoreTier(store, settings, requests("compact", 1, down), urls)
+        tier = tier if cache is None else DiskTier(cache, tier, settings, own_memory, clock)
+        self.compaction_source = BlockSource(tier, settings, own_memory)
+        self.compaction_uploader = Uploader(store, settings, requests("compact", 1, up), urls)
+
+    async def close(self) -> None:
+        await self.uploader.settle()
+        await self.source.close()
+        await self.compaction_source.close()
+        if self._disk is not None:
+            await self._disk.settle()
+        for requests in self._requests:
+            requests.workers.close()
+
+    def stats(self) -> dict[str, int]:
+        """Counters and gauges, for users and for metrics."""
+        cache, disk, group = self._cache, self._disk, self._group
+        return {
+            "dirty_bytes": self.budget.used,
+            "dirty_bytes_peak": self.budget.peak,
+            "uploaded_bytes": self.uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
+            "store_retries": sum(one.retries for one in self._requests),
+            "store_hedged": sum(one.hedged for one in self._requests),
+            "memory_bytes": self._memory.used,
+            "memory_hits": self.source.memory_hits,
+            "memory_misses": self.source.memory_misses,
+            "fetched_bytes": self._store.fetched_bytes + (group.fetched_bytes if group else 0),
+            "prefetched_blocks": self.source.prefetches,
+            "cache_bytes": cache.used if cache else 0,
+            "cache_hits": disk.hits if disk else 0,
+            "cache_misses": disk.misses if disk else 0,
+            "group_hits": group.hits if group else 0,
+            "group_misses": group.misses if group else 0,
+        }
+
+    def _room_to_read_ahead(self) -> int:
+        """A quarter stays for streams that begin, for random reads, and for the writes to the disk cache."""
+        return (self._memory.limit_bytes - self.budget.used) * 3 // 4
+
+    async def _stored(self, ref: BlockRef, encoded: Encoded) -> None:
+        """Full blocks stay out of the disk cache. Most belong to checkpoints, which their writer does not read."""
+        if self._disk is not None and ref.size < self._block_bytes and (self._group is None or not self._group.settings.weight):
+            self._disk.written(ref, encoded.data)
+        if self._group is not None:
+            await self._group.offer(ref, (encoded.data, encoded.proof.hashes))
