@@ -61,8 +61,8 @@ class _Held:
     touched_s: float
 
 
-class BlockCache:
-    """See the module docstring. Thread-safe."""
+class CacheDisk:
+    """One cache directory. All calls block, and are thread-safe."""
 
     def __init__(
         self,
@@ -91,7 +91,6 @@ class BlockCache:
         self._queue: queue.SimpleQueue[tuple[str, Parts, int] | threading.Event | None] = queue.SimpleQueue()
         self.hits = self.misses = self.dropped = self.evictions = 0
         self.refusals = 0  # blocks that could not be written
-        self._workers = Workers("disk", 16)
         self._scan()
         self._thread = threading.Thread(target=self._work, name="block-cache", daemon=True)
         self._thread.start()
@@ -122,11 +121,6 @@ class BlockCache:
         self.hits += 1
         self._used_now(path, size)
         return data
-
-    def run(self, key: str, work: Callable[[BlockCache], T]) -> asyncio.Future[T | None]:
-        """Call `work` in a thread of the disk that holds `key`. The result is None if that disk is out of service or does not
-        answer in time. Exceptions of `work` are passed on. This is the only way in which the event loop uses a disk."""
-        return self._workers.run(work, self)
 
     def read_pieces(self, key: str, offset: int, length: int) -> bytes | None:
         """Like `read`, from what `put_pieces` has written. Other bytes are zeros."""
@@ -204,7 +198,6 @@ class BlockCache:
         """Write all queued blocks, and stop."""
         self._queue.put(None)
         self._thread.join()
-        self._workers.close()
 
     # the thread
 
@@ -336,3 +329,28 @@ class BlockCache:
                 return 0
             self._used -= held.size
             return held.size
+
+
+class BlockCache(CacheDisk):
+    """The set of disks. The event loop uses only `run`, `used` and `limit_bytes`; the inherited calls are about to go."""
+
+    def __init__(
+        self,
+        directory: Path,
+        identity: str,
+        limit_bytes: int,
+        *,
+        reserve_bytes: int = 1 << 30,
+        now_s: Callable[[], float] = time.time,
+    ) -> None:
+        super().__init__(directory, identity, limit_bytes, reserve_bytes=reserve_bytes, now_s=now_s)
+        self._workers = Workers("disk", 16)
+
+    def run(self, key: str, work: Callable[[CacheDisk], T]) -> asyncio.Future[T | None]:
+        """Call `work` in a thread of the disk that holds `key`. The result is None if that disk is out of service or does not
+        answer in time. Exceptions of `work` are passed on. This is the only way in which the event loop uses a disk."""
+        return self._workers.run(work, self)
+
+    def close(self) -> None:
+        super().close()
+        self._workers.close()

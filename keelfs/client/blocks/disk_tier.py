@@ -13,7 +13,7 @@ from typing import Final
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.buffers import Buffer
 from keelfs.base.clock import Clock
-from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.tier import Fetch, Found, Span, Tier
@@ -110,7 +110,7 @@ class DiskTier:
 
     # in the disk's threads
 
-    def _load(self, key: str, span: Span, least: Span | None, disk: BlockCache) -> Found | None:
+    def _load(self, key: str, span: Span, least: Span | None, disk: CacheDisk) -> Found | None:
         block_id = self._objects.block(key)
         try:
             if span != (0, block_id.size):
