@@ -1,35 +1,29 @@
-"""An executor whose jobs run when the test says so, and a clock that the test lets go: jobs in any order, no waiting."""
+"""Workers whose jobs run when the test says so, and a clock that the test lets go: jobs in any order, no waiting."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, Future
+from functools import partial
 from typing import Any, TypeVar
 
+from keelfs.base.workers import Workers
 from keelfs.client.data.file_data import StoredFile
 
 T = TypeVar("T")
 
 
-class ManualThreads(Executor):
+class ManualThreads(Workers):
     def __init__(self) -> None:
-        self.jobs: list[tuple[Future[Any], Callable[[], Any]]] = []
+        super().__init__("manual", 0)
+        self.jobs: list[Callable[[], object]] = []
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        future: Future[T] = Future()
-        self.jobs.append((future, lambda: fn(*args, **kwargs)))
-        return future
+    def send(self, call: Callable[..., object], *arguments: Any) -> None:
+        self.jobs.append(partial(call, *arguments))
 
-    def run(self, number: int = 0) -> None:
+    def step(self, number: int = 0) -> None:
         """Run one of the waiting jobs."""
-        future, job = self.jobs.pop(number)
-        if not future.set_running_or_notify_cancel():
-            return
-        try:
-            future.set_result(job())
-        except BaseException as error:
-            future.set_exception(error)
+        self.jobs.pop(number)()
 
 
 class ManualClock:
@@ -89,7 +83,7 @@ async def pump(work: Coroutine[Any, Any, T] | asyncio.Future[T], threads: Manual
     while not task.done():
         await asyncio.sleep(0)
         if threads.jobs:
-            threads.run()
+            threads.step()
             idle = 0
         idle += 1
         assert idle < 10_000, "nothing goes on any more"

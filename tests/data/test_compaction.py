@@ -132,7 +132,7 @@ async def test_a_chunk_that_changes_is_not_touched_and_nothing_is_left() -> None
     while len(world.store.objects) < 3:  # the copy is stored and not committed
         await asyncio.sleep(0)
         if world.threads.jobs:
-            world.threads.run()
+            world.threads.step()
     await world.write((100, 2000))
     await pump(copying, world.threads)
     assert await world.read() == world.content

@@ -227,7 +227,7 @@ class FileMachine(RuleBasedStateMachine):
                 await asyncio.sleep(0)
             for _ in range(jobs):
                 if self.threads.jobs:
-                    self.threads.run(order.randrange(len(self.threads.jobs)))  # type: ignore[attr-defined]
+                    self.threads.step(order.randrange(len(self.threads.jobs)))  # type: ignore[attr-defined]
                 await asyncio.sleep(0)
 
         self.loop.run_until_complete(begin())
@@ -244,7 +244,7 @@ class FileMachine(RuleBasedStateMachine):
                 for _ in range(3):
                     await asyncio.sleep(0)
                 if self.threads.jobs:
-                    self.threads.run()
+                    self.threads.step()
             await asyncio.sleep(0)
 
         self.loop.run_until_complete(go())

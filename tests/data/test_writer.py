@@ -85,7 +85,7 @@ async def test_full_blocks_are_uploaded_before_any_flush() -> None:
     file.write(0, memoryview(bytes(2 * BLOCK + 5)), False)
     await world.settle()
     while world.threads.jobs:
-        world.threads.run()
+        world.threads.step()
     await world.settle()
     assert sorted(world.store.objects) == ["vol/chunks/0/0/1_0_65536", "vol/chunks/0/0/1_1_65536"]
     assert world.path.stats()["dirty_bytes"] == 5
@@ -100,8 +100,8 @@ async def test_nothing_is_committed_before_its_objects_are_durable() -> None:
     file.write(0, memoryview(bytes(3 * BLOCK)), False)
     flush = asyncio.ensure_future(file.flush())
     await world.settle()
-    world.threads.run()
-    world.threads.run()
+    world.threads.step()
+    world.threads.step()
     await world.settle()
     assert world.service.commits == []
     assert not flush.done()
@@ -202,7 +202,7 @@ async def test_the_buffer_is_bounded_and_writers_wait() -> None:
     writer = asyncio.ensure_future(waiting)
     await world.settle()
     assert not writer.done()
-    world.threads.run()
+    world.threads.step()
     await world.settle()
     assert writer.done()
     await world.do(file.flush())
@@ -273,7 +273,7 @@ async def test_what_is_given_up_leaves_no_objects() -> None:
     file = world.file()
     file.write(0, memoryview(bytes(2 * BLOCK + 7)), False)
     await world.settle()
-    world.threads.run()
+    world.threads.step()
     await world.settle()
     await world.do(file.close())
     assert world.store.objects == {}

@@ -54,7 +54,7 @@ class Mount:
         if codec is not None:
             settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
         data = StoreDataPath(store, MetaSliceService(meta), settings, now_ns=meta.time.now_ns)
-        meta.router.journal.use(Packer(data.pack_uploader, meta.slice_ids, LoopClock(), settings))
+        meta.router.journal.use(Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings))
         self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
         self.aside_files = enable_set_aside(meta, data, self.fs, "/mnt")

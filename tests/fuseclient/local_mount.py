@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future
 
 from local_meta import LocalMeta
 
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.files.quota_reservation import QuotaReservation
@@ -21,20 +21,15 @@ SUPERUSER = Caller(0, 0, 2)  # with the fixture `privileges`
 NS = 1_000_000_000
 
 
-class _AtOnce(Executor):
-    """Runs a job when it is submitted."""
+class _AtOnce(Workers):
+    """Makes each call in the caller's thread."""
 
-    def submit(self, fn, /, *args, **kwargs):
-        future = Future()
-        try:
-            future.set_result(fn(*args, **kwargs))
-        except Exception as error:
-            future.set_exception(error)
-        return future
+    def send(self, call, *arguments):
+        call(*arguments)
 
 
 def data_path(meta: LocalMeta, reservation: QuotaReservation | None = None) -> StoreDataPath:
-    return StoreDataPath(MemoryStore(), MetaSliceService(meta, reservation), DataSettings("vol"), threads=_AtOnce())
+    return StoreDataPath(MemoryStore(), MetaSliceService(meta, reservation), DataSettings("vol"), threads=_AtOnce("test", 0))
 
 
 def mount(

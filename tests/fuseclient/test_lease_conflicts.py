@@ -51,7 +51,7 @@ async def meanwhile(both: Scene) -> AsyncIterator[None]:
     """After its changes so far, mount one writes a file that conflicts with nothing, in the same pack. Then it expires."""
     await both.one.write("e/other", OTHER)
     both.one.meta.router.journal.packer.close_pack()
-    await both.one.data.pack_uploader.settle()
+    await both.one.data.transfers.pack_uploader.settle()
     await both.expire()
     yield
 
