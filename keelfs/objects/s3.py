@@ -14,13 +14,21 @@ Rules
 from __future__ import annotations
 
 import contextlib
+import os
+import re
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl, quote, urlsplit
 
 import boto3
+import obstore.store
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError, PartialCredentialsError, ProfileNotFound
+from obstore.exceptions import BaseError
 
+from keelfs.base.buffers import Buffer, joined
 from keelfs.objects.object_store import (
     NoCredentials,
     ObjectDenied,
@@ -58,6 +66,9 @@ _DENIED: Final = frozenset(
 _FULL: Final = frozenset({"QuotaExceeded", "InsufficientStorage", "EntityTooLarge", "XMinioStorageFull", "507"})
 _TRANSIENT: Final = frozenset(
     {
+        "BadDigest",
+        "IncompleteBody",
+        "XAmzContentSHA256Mismatch",
         "ConditionalRequestConflict",
         "InternalError",
         "OperationAborted",
@@ -168,49 +179,62 @@ class S3Store:
         """The URL of the server."""
         return self._s3.meta.endpoint_url
 
-    def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
-        body = b"".join(parts)  # botocore reads a body more than once: to sign it, and for retries
-        with s3_errors(f"write {key}"):
-            self._s3.put_object(Bucket=self._bucket.bucket, Key=self._name(key), Body=body)
+    def put(self, key: str, parts: Iterable[Buffer]) -> None:
+        try:
+            self._native.put(self._name(key), joined(list(parts)), use_multipart=False)
+        except (BaseError, OSError) as error:
+            if "MissingEtag" not in str(error):  # the store has answered with success, but without an ETag
+                raise _failure(error, f"write {key}", None) from None
 
-    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         if length is not None and length < 0:
             raise ValueError(f"no such range: {length} bytes at {offset}")
         if length == 0:
             self.size(key)
             return b""
-        extra: dict[str, Any] = {}
-        if offset < 0:
-            return self._get(key, offset, None, {"Range": f"bytes={offset}"})[:length]
-        if offset or length is not None:
-            extra["Range"] = f"bytes={offset}-" + ("" if length is None else str(offset + length - 1))
-        return self._get(key, offset, length, extra)
+        span: Any = {"suffix": -offset} if offset < 0 else {"offset": offset} if length is None else (offset, offset + length)
+        try:
+            answer = self._native.get(self._name(key), options={"range": span} if offset or length else None)
+            if (announced := answer.range[1] - answer.range[0]) > _READ_BOUND:
+                raise ObjectStoreError(f"cannot read {key}: the store announces {announced} bytes", transient=False)
+            return memoryview(answer.bytes())[:length]
+        except (BaseError, OSError) as error:
+            if "status code: 416" in str(error) or "StartTooLarge" in str(error):
+                return b""
+            if "NotPartial" in str(error):  # the server ignores ranges
+                return self.get(key)[offset:][:length]
+            raise _failure(error, f"read {key}", key) from None
 
-    def _get(self, key: str, offset: int, length: int | None, extra: dict[str, Any]) -> bytes:
-        with s3_errors(f"read {key}", key):
-            try:
-                answer = self._s3.get_object(Bucket=self._bucket.bucket, Key=self._name(key), **extra)
-            except ClientError as error:
-                if _code(error) in ("InvalidRange", "416"):
-                    return b""  # past the object's end
-                raise
-            return self._body(answer, key, offset, length, ranged=bool(extra))
+    @cached_property
+    def _native(self) -> obstore.store.S3Store:
+        with s3_errors("find the credentials"):
+            sample = self._s3.generate_presigned_url("get_object", {"Bucket": self._bucket.bucket, "Key": "sample"})
+        found: Any = self._session.get_credentials()
 
-    def _body(self, answer: Any, key: str, offset: int, length: int | None, *, ranged: bool) -> bytes:
-        """Read the requested bytes, up to a limit. If the server ignored the range and sent everything, cut the range out."""
-        announced = int(answer["ContentLength"])
-        if announced > _READ_BOUND:
-            raise ObjectStoreError(f"cannot read {key}: the store announces {announced} bytes", transient=False)
-        with answer["Body"] as body:
-            data: bytes = body.read()
-        if len(data) != announced:
-            raise ObjectStoreError(f"cannot read {key}: {len(data)} of {announced} bytes were received", transient=True)
-        if ranged and "ContentRange" not in answer:
-            if length is None or len(data) > length:
-                return data[offset:] if length is None else data[offset : offset + length]
-            if offset:
-                return data[offset:]
-        return data
+        def credentials() -> Any:
+            keys, until = found.get_frozen_credentials(), datetime.now(UTC) + timedelta(minutes=6)
+            return {
+                "access_key_id": keys.access_key,
+                "secret_access_key": keys.secret_key,
+                "token": keys.token,
+                "expires_at": until,
+            }
+
+        options: Any = {"allow_http": True, "timeout": "1h", "read_timeout": "30s"}
+        if bundle := os.environ.get("AWS_CA_BUNDLE"):
+            options["root_certificate"] = Path(bundle).read_bytes()
+        checksum: Any = {"checksum_algorithm": "crc64nvme"} if sample.startswith("http:") else {}
+        return obstore.store.S3Store(
+            self._bucket.bucket,
+            endpoint=sample.partition("/sample?")[0],
+            virtual_hosted_style_request=True,
+            region=self._s3.meta.region_name,
+            unsigned_payload=True,
+            client_options=options,
+            retry_config={"max_retries": 1},
+            credential_provider=credentials,
+            **checksum,
+        )
 
     def size(self, key: str) -> int:
         with s3_errors(f"look at {key}", key):
@@ -299,6 +323,14 @@ class S3Store:
 
     def _name(self, key: str) -> str:
         return self._bucket.prefix + key
+
+
+def _failure(error: Exception, doing: str, key: str | None) -> ObjectStoreError:
+    text = str(error).partition("\n\nDebug source")[0]
+    if status := re.search(r"status code: (\d+)", text):
+        code = re.search(r"<Code>(\w+)</Code>", text)
+        return answered_error(code[1] if code else status[1], int(status[1]), "", doing, key)
+    return ObjectStoreError(f"cannot {doing}: {text}", transient=True)
 
 
 def _code(error: ClientError) -> str:
