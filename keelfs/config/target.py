@@ -198,3 +198,11 @@ def _server_addresses(server: str) -> tuple[Address, ...]:
     if is_path(server):
         return VolumeUrl.parse(require_mount(located(server), "name a keel:// URL or host:port", server).source).addresses
     return tuple(parse_address(part) for part in (server or settings().listen).split(","))
+
+
+def leads_into(link: Path, target: Path, top: Path) -> bool:
+    """Whether a command for the tree `top` may follow a link. Any other link could be a tenant's way to the files of another.
+
+    A snapshot in the Hugging Face cache consists of links to the blobs of its repository. These count, too."""
+    blobs = target.parent
+    return target.is_relative_to(top) or (blobs.name == "blobs" and link.is_relative_to(blobs.with_name("snapshots")))

@@ -28,7 +28,6 @@ from keelfs.transfer.tree import Tree, mtime_of
 #: Each has about a dozen parts in memory.
 _LARGE_AT_ONCE: Final = 2
 _KINDS: Final = {
-    stat.S_IFLNK: "a symbolic link",
     stat.S_IFCHR: "a device",
     stat.S_IFBLK: "a device",
     stat.S_IFIFO: "a named pipe",
@@ -85,10 +84,11 @@ class Export:
         self._report = report
         self._large = asyncio.Semaphore(_LARGE_AT_ONCE)
         self._was_empty = False
+        self._top = b""
 
     async def run(self, top: bytes) -> None:
         """Export the file or directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
-        attr = await self._tree.top(top)
+        self._top, attr = top, await self._tree.top(top)
         self._was_empty = not await self._threads.run(partial(any, self._bucket.pages()))
         async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
             if stat.S_ISDIR(attr.fields.mode):
@@ -107,11 +107,12 @@ class Export:
 
     async def _entry(self, attr: Attr, names: tuple[bytes, ...], start: Start) -> None:
         kind, path = stat.S_IFMT(attr.fields.mode), path_text(names)
-        if kind in _KINDS:
-            self._report.add(Result(Outcome.LEFT_OUT, path, 0, _KINDS[kind]))
-            return
         with self._report.attempt(path):
+            if kind in _KINDS:
+                raise Skipped(f"{_KINDS[kind]} cannot become an object")
             key = key_of(self._bucket.place.prefix, names)
+            if kind == stat.S_IFLNK:
+                attr = await self._tree.linked(self._top, names)
             if kind == stat.S_IFDIR:
                 # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
                 await asyncio.create_task(self._directory(attr, names, start))

@@ -1,6 +1,6 @@
 """The directories and files of one transfer, on a client of the Python API.
 
-Everything goes by inode, and no symbolic link is followed. So nothing outside is reached, whatever
+Everything goes by inode, and only `linked` follows symbolic links. So nothing else reaches outside, whatever
 other clients do meanwhile. All methods raise FsError. Changes of the file system must not be cancelled: see `completed`.
 """
 
@@ -10,7 +10,9 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
+from pathlib import Path
+from typing import Final
 
 from keelfs.api.entries import NO_CHANGES, batches
 from keelfs.api.file_handle import FileHandle
@@ -19,12 +21,24 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_MTIME
-from keelfs.config.target import IS_LINK
+from keelfs.config.target import IS_LINK, leads_into
 from keelfs.transfer.parallel import completed
+from keelfs.transfer.report import Skipped
+
+_BAD_LINKS: Final = {
+    errno.ENOENT: "whose target is missing",
+    errno.ENOTDIR: "whose target is missing",
+    errno.ELOOP: "that leads into a loop",
+    errno.EXDEV: "that is absolute, or leads out of the volume or your grant",
+}
 
 
 def mtime_of(attr: Attr) -> int:
     return times_of(attr)[1]
+
+
+def _path(*parts: bytes) -> Path:
+    return Path(os.fsdecode(b"/".join(parts).lstrip(b"/")))
 
 
 def _no_link(name: bytes, attr: Attr) -> Attr:
@@ -51,6 +65,22 @@ class Tree:
                 raise FsError(errno.ENOENT)
             attr = _no_link(name, found)
         return attr
+
+    async def linked(self, top: bytes, names: Sequence[bytes]) -> Attr:
+        """The regular file behind the symbolic link with these names below `top`. Raises Skipped, too."""
+        link = _path(top, *names)
+        try:
+            place = await self._paths.place(link, follow=True)
+            target = place.existing()
+        except FsError as error:
+            if error.errno not in _BAD_LINKS:
+                raise
+            raise Skipped(f"a symbolic link {_BAD_LINKS[error.errno]}") from None
+        if not stat.S_ISREG(target.fields.mode):
+            raise Skipped("a symbolic link to a directory or special file; only links to regular files are followed")
+        if not leads_into(link, _path(*place.way, place.name), _path(top)):
+            raise Skipped("a symbolic link that leads out of the exported directory; if you trust it, export its target")
+        return target
 
     async def top_directory(self, path: bytes, *, make: bool) -> int:
         """Like `directory`, for the path that the user has named."""

@@ -118,14 +118,12 @@ def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> No
         os.utime(path, ns=(0, (number - 1) * 1_234_567_890_123_456_789))
     before = tree(top / "out")
     (top / "out/nothing").mkdir()
-    (top / "out/link").symlink_to("a b")
-    os.mkfifo(top / "out/pipe")
-    assert files(site.run("export", top / "out", lake.url("p"), "--dry-run")) == {"copied": 3, "left_out": 3}
+    assert files(site.run("export", top / "out", lake.url("p"), "--dry-run")) == {"copied": 3, "left_out": 1}
     assert lake.sizes("") == {}
     report = site.run("export", top / "out", lake.url("p"))
-    assert reasons(report) == {"an empty directory": 1, "a symbolic link": 1, "a named pipe": 1}
+    assert reasons(report) == {"an empty directory": 1}
     assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted
-    assert files(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 3}
+    assert files(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 1}
 
     back = f"{site.cluster.url}/{top.name}/new/back"
     assert files(site.run("import", lake.url("p"), back, "--dry-run")) == {"copied": 3}
@@ -210,7 +208,43 @@ def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path)
         KINDS[name](top / name)
     with (top / "preallocated").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, MIB)
-    assert files(site.run("export", top, lake.url("p"))) == {"copied": 5, "left_out": 6}
+    assert files(site.run("export", top, lake.url("p"), code=3)) == {"copied": 6, "failed": 5}
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: Lake, top: Path) -> None:
+    (snapshot := top / "snapshots/1").joinpath("onnx").mkdir(parents=True)
+    (top / "blobs").mkdir()
+    (top / "blobs/abc").write_bytes(MEDIUM)
+    (snapshot / "model.safetensors").symlink_to("../../blobs/abc")
+    (snapshot / "onnx/model").symlink_to("../model.safetensors")
+    assert site.run("export", snapshot, lake.url("p"))["copied"] == {"files": 2, "bytes": 2 * len(MEDIUM)}
+    assert {key: lake.get(key) for key in lake.sizes("")} == {"p/model.safetensors": MEDIUM, "p/onnx/model": MEDIUM}
+    assert files(site.run("export", snapshot, lake.url("p"))) == {"unchanged": 2}
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, top: Path) -> None:
+    (out := top / "tenant/out").mkdir(parents=True)
+    (top / "tenant/blobs").mkdir()
+    for path in (top / "secret", top / "tenant/blobs/other", out / "file"):
+        path.write_bytes(path.name.encode())
+    links = {
+        "absolute": (out / "file", "is absolute"),
+        "beyond": ("../../secret", "your grant"),
+        "dangling": ("nothing", "is missing"),
+        "directory": (".", "to a directory"),
+        "loop": ("loop", "a loop"),
+        "slash": ("file/", "is missing"),
+        "planted": ("../blobs/other", "out of the exported directory"),
+    }
+    for name, (target, _) in {**links, "inside": ("file", "")}.items():
+        os.symlink(target, out / name)
+    url, token = f"{site.cluster.url}/{top.name}/tenant", site.cluster.home / f"{top.name}.token"
+    site.cluster.keelfs("token", "create", url, "--out", token)
+    report = site.run("export", f"{url}/out", lake.url("p"), "--token-file", token, code=3)
+    assert {one["name"]: links[one["name"]][1] in one["why"] for one in report["failures"]} == dict.fromkeys(links, True)
+    assert lake.sizes("p/") == {"file": 4, "inside": 4}
 
 
 def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
