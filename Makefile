@@ -16,7 +16,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -101,6 +101,10 @@ posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checko
 
 bench: setup-dev ## ratios against a local directory and JuiceFS, written to bench/results
 	$(BIN)/python -m bench --juicefs "$(JUICEFS)"
+	$(MAKE) bench-data
+
+bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/benchmarks.md
+	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)"
 
 bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its program, if it is not in PATH
 	$(BIN)/python -m bench metadata scenario modes s3 report --goals-only --rounds 1 --systems keelfs,juicefs,keelfs3,passthrough --juicefs "$(JUICEFS)"

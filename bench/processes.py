@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import resource
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -27,6 +29,21 @@ def cpu_s(pids: Iterable[int]) -> float:
     return total
 
 
+def threads_cpu_s(pids: Iterable[int]) -> dict[int, float]:
+    """The CPU time of each living thread of the processes, by its id."""
+    found = {}
+    for thread in (thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            found[int(thread.name)] = int((thread / "schedstat").read_text().split()[0]) / 1e9
+    return found
+
+
+def children_cpu_s() -> float:
+    """The CPU time of this process's children that have ended."""
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime
+
+
 def with_descendants(pid: int) -> list[int]:
     """The process, its children, their children and so on."""
     pairs = [tuple(map(int, line.split())) for line in run(["ps", "-e", "-o", "pid=,ppid="]).splitlines()]
@@ -38,12 +55,27 @@ def with_descendants(pid: int) -> list[int]:
 
 def memory_bytes(pid: int) -> tuple[int, int]:
     """(resident, of it not backed by files): the second is what the process itself needs."""
-    found = {"VmRSS": 0, "RssAnon": 0}
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        name, _, rest = line.partition(":")
-        if name in found:
-            found[name] = int(rest.split()[0]) * 1024
-    return found["VmRSS"], found["RssAnon"]
+    return _field(pid, "status", "VmRSS") * 1024, _field(pid, "status", "RssAnon") * 1024
+
+
+def peak_bytes(pid: int) -> int:
+    """The largest resident size since `reset_peak`."""
+    return _field(pid, "status", "VmHWM") * 1024
+
+
+def reset_peak(pid: int) -> None:
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
+def written_bytes(pid: int) -> int:
+    """What the process has written to files and sockets, also to those that it has closed."""
+    return _field(pid, "io", "wchar")
+
+
+def _field(pid: int, file: str, name: str) -> int:
+    """0 if the file has no such line, as for a process that has ended."""
+    found = re.search(rf"^{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
+    return int(found[1]) if found else 0
 
 
 def busy_s() -> float:

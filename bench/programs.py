@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 _START_TIMEOUT_S = 60.0
@@ -61,3 +61,11 @@ def answers(port: int) -> bool:
             return True
     except OSError:
         return False
+
+
+def interleaved(names: Sequence[str], rounds: int) -> Iterable[tuple[int, str]]:
+    """Each name once a round, in another order each round: what the disk does after one falls on another one next time."""
+    for number in range(rounds):
+        first = number % len(names) if names else 0
+        for name in (*names[first:], *names[:first]):
+            yield number, name

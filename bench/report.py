@@ -57,7 +57,6 @@ GOALS = (
     Goal("metadata", 1, "stat_cold", 1.0),
     Goal("metadata", 16, "stat_cold", 1.0),
     Goal("metadata", 16, "ls_cold", 1.0),
-    *(Goal("data", 0, phase, 1.0) for phase in ("seq_write_fsync", "seq_read_cold", "seq_read_warm", "rand_read4k_warm")),
 )
 #: Phase, threads, and the most CPU-s per 1000 operations, for the mount and one server together.
 CPU_GOALS = (("create", 1, 0.25), ("create", 16, 0.25), ("stat_cold", 16, 0.06))
@@ -70,7 +69,6 @@ TABLES = {
     "scenario": ("A source tree", "seconds", "cpu_s", "CPU-s"),
     "s3": ("A source tree on an S3 server 5 ms away", "seconds", "puts", "PUTs"),
     "modes": ("Synchronous mounts, and two mounts in one directory", "ops/s", "cpu_s_per_1000", "CPU-s per 1000"),
-    "data": ("One big file", "MB/s or ops/s", "cpu_s", "CPU-s"),
 }
 #: The rows of the README's chart: label, part, and the goal's name in that part's table. Keep the worst result among them.
 CHART = (
@@ -95,7 +93,7 @@ def speed(row: dict[str, Any]) -> float:
     """What is compared: more is better."""
     if "ops_s" not in row:
         return 1.0 / float(row["seconds"])
-    return float(row["mb_s"] if row["phase"].startswith("seq_") else row["ops_s"])
+    return float(row["ops_s"])
 
 
 def durable_speed(row: dict[str, Any]) -> float:
@@ -167,7 +165,7 @@ def systems_table(groups: dict[Key, BySystem], part: str) -> list[str]:
     titles = [unit, "threads", *systems, "keelfs p99 ms", "barrier ms: keelfs, keelfs3", f"{cost_title}: {', '.join(main)}"]
     lines = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
     for (threads, phase), by_system in phases.items():
-        field = "seconds" if unit == "seconds" else "mb_s" if phase.startswith("seq_") else "ops_s"
+        field = "seconds" if unit == "seconds" else "ops_s"
         cells = [_number(_median(by_system.get(name, {}), field)) for name in systems]
         p99 = _median(by_system.get("keelfs", {}), "p99_us")
         cells.append("-" if p99 is None else f"{p99 / 1000:.2f}")

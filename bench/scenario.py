@@ -14,7 +14,6 @@ from collections.abc import Container, Iterator
 from pathlib import Path
 from typing import Any
 
-from bench.data import drop_kernel_caches
 from bench.processes import cpu_s
 from bench.programs import run
 from bench.systems import System
@@ -96,3 +95,9 @@ def measure(
             "puts": system.puts() - puts,
             "errors": done.returncode,
         }
+
+
+def drop_kernel_caches() -> None:
+    """Everything clean that the kernel keeps: pages, names, inodes. Needs root."""
+    run(["sync"])
+    Path("/proc/sys/vm/drop_caches").write_text("3")

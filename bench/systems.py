@@ -131,9 +131,6 @@ class System(ABC):
             connection.request("GET", "/puts")
             return int(connection.getresponse().read())
 
-    def drop_data_cache(self) -> None:  # noqa: B027 - KeelFS does not cache a file:// store on disk
-        """Forget blocks cached outside the kernel, so that a cold read is cold."""
-
     def _spawn(self, name: str, command: list[str], is_ready: Callable[[], bool]) -> subprocess.Popen[bytes]:
         log = self.home / f"{name}.log"
         child = spawn(command, log)
@@ -250,10 +247,6 @@ class JuiceFS(System):
         for pid in self._pids:  # it gives itself nice -19 as root; all run at equal priority here
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), 0)
-
-    def drop_data_cache(self) -> None:
-        for raw in self.home.glob("cache/*/raw"):
-            shutil.rmtree(raw, ignore_errors=True)
 
     def _redis(self) -> int:
         (port,) = free_ports(1, 1)

@@ -1,4 +1,4 @@
-"""A figure is a measurement beside its baseline from the same run. Their ratio is judged by a goal."""
+"""A figure is a measurement beside its baseline from the same run. A goal judges their ratio, or a measurement without one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 #: In these units, less is better, and the ratio is the baseline divided by the measurement.
 _TIMES: Final = ("s", "ms")
 #: The ratio of amounts must stay below its goal.
-_AMOUNTS: Final = ("MB",)
+_AMOUNTS: Final = ("MB", "MiB", "s/GB")
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,12 +17,14 @@ class Figure:
     what: str
     unit: str
     value: float
-    baseline: float
-    against: str  # what the baseline is
+    baseline: float | None = None
+    against: str = ""  # what the baseline is
     goal: float | None = None  # None: for information
 
     @property
     def ratio(self) -> float:
+        if self.baseline is None:
+            return self.value
         return self.baseline / self.value if self.unit in _TIMES else self.value / self.baseline
 
     @property
@@ -48,6 +50,6 @@ def table(figures: Iterable[Figure]) -> str:
     lines = ["| figure | measured | against | ratio | goal | reached |", "|---|---|---|---|---|---|"]
     for one in figures:
         reached = "" if one.goal is None else "**no**" if one.missed else "yes"
-        measured, against = f"{number(one.value)} {one.unit}", f"{number(one.baseline)} {one.unit}, {one.against}"
-        lines.append(f"| {one.what} | {measured} | {against} | {number(one.ratio)} | {one.wanted} | {reached} |")
+        compared = " | " if one.baseline is None else f"{number(one.baseline)} {one.unit}, {one.against} | {number(one.ratio)}"
+        lines.append(f"| {one.what} | {number(one.value)} {one.unit} | {compared} | {one.wanted} | {reached} |")
     return "\n".join(lines)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import multiprocessing
 import os
@@ -69,6 +70,15 @@ def read_model(path: Path, size: int) -> None:
             if file.readinto(buffer) != MIB:
                 raise BenchError(f"{path} ends before byte {end}")
             _check(path, end - PAGE_BYTES, bytes(buffer[-PAGE_BYTES:]))
+
+
+def read_in_turns(paths: Sequence[Path], size: int) -> None:
+    """All files from the start to the end, 1 MiB of each in turn, as a data loader mixes its shards."""
+    with contextlib.ExitStack() as stack:
+        files = {path: stack.enter_context(open(path, "rb", buffering=0)) for path in paths}
+        for end in range(MIB, size + 1, MIB):
+            for path, file in files.items():
+                _check(path, end - PAGE_BYTES, file.read(MIB)[MIB - PAGE_BYTES :])
 
 
 def model_loader() -> Callable[[Path, int], None]:

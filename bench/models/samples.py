@@ -15,11 +15,10 @@ from typing import Final
 
 from bench.models import jobs
 from bench.models.figures import Figure
-from bench.models.link import META, STORE
-from bench.models.site import CACHE_MIB, KEY, Site
-from bench.processes import with_descendants
-from bench.programs import BenchError, run
-from bench.systems import with_juicefs
+from bench.models.juicefs import start_juicefs
+from bench.models.link import STORE
+from bench.models.site import Site
+from bench.programs import BenchError
 
 NO_JUICEFS: Final = "none"
 _FILES: Final = 50_000
@@ -77,34 +76,13 @@ def _epochs(site: Site, system: str, mount: Callable[[Sequence[str]], list[Path]
         return [cold, rate("second epoch", second)]
 
 
-def _start_juicefs(site: Site) -> tuple[str, Callable[[Sequence[str]], list[Path]]]:
-    """Start Redis and format a volume. Returns the system's name, and a function that mounts it."""
-    setup = with_juicefs(site.settings.home, site.settings.juicefs)
-    redis = ["redis-server", "--protected-mode", "no", "--dir", str(site.home), "--save", "", "--appendonly", "yes"]
-    site.await_port(META, 6379, site.start("metadata", META, redis))
-    meta = f"redis://{site.lab.address[META]}:6379/1"
-    store = ["--storage", "minio", "--bucket", f"{site.endpoint}/juicefs", "--access-key", KEY, "--secret-key", KEY]
-    run([*site.lab.prefix(STORE), setup.juicefs, "format", *store, meta, "samples"])
-    quiet = ["--no-usage-report", "--no-syslog", *(["--backup-meta", "0"] if setup.trash_days else [])]
-
-    def mount(hosts: Sequence[str]) -> list[Path]:
-        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01"]
-        places = site.mount_with(hosts, lambda cache: [setup.juicefs, "mount", *options, "--cache-dir", str(cache), meta])
-        for pid in with_descendants(site.pids("mounts")[-1]):  # as root, it raises its own priority
-            for thread in Path(f"/proc/{pid}/task").iterdir():
-                os.setpriority(os.PRIO_PROCESS, int(thread.name), os.getpriority(os.PRIO_PROCESS, 0))
-        return places
-
-    return f"JuiceFS {setup.version}", mount
-
-
 def measure(site: Site) -> Iterator[Figure]:
     count = max(_PROCESSES, round(_FILES * site.settings.scale))
     rates = _epochs(site, "KeelFS", site.mount, count, count)
     if site.settings.juicefs == NO_JUICEFS:
         yield Figure(f"{count:,} small files, second epoch", "files/s", rates[1], rates[0], "cold")
         return
-    system, mount = _start_juicefs(site)
+    system, mount = start_juicefs(site)
     others = _epochs(site, system, mount, count, min(count, _JUICEFS_COLD_FILES))
     for (epoch, goal), own, other in zip(_EPOCHS.items(), rates, others, strict=True):
         yield Figure(f"{count:,} small files, {_PROCESSES} readers, {epoch}", "files/s", own, other, system, goal)

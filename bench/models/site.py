@@ -22,7 +22,7 @@ from bench.models.link import DELAY_COMMAND, META, STORE, Link
 from bench.processes import busy_s, cpu_s
 from bench.programs import BenchError, run, spawn, stop, wait_until
 from jepsen.network import Lab
-from keelfs.tls.certificates import make_missing
+from keelfs.tls.certificates import make_missing, make_node
 
 VOLUME: Final = "models"
 KEY: Final = "benchmark"  # MinIO's user and password, in a network that nothing else reaches
@@ -68,7 +68,6 @@ class Site:
         self.home = home
         self.lab = lab
         self.hosts = [host for host in lab.address if host not in (STORE, META)]
-        self.endpoint = f"http://{lab.address[STORE]}:9000"
         self._stack = stack
         self._roles: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
         self._logs: dict[Path, Path] = {}  # by mountpoint
@@ -82,8 +81,6 @@ class Site:
     def _start_servers(self) -> None:
         os.environ.update(_ENVIRONMENT)
         delay = self.start("link", STORE, DELAY_COMMAND)
-        objects = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-bench-", dir="/dev/shm"))
-        minio = self.start("store", STORE, [find_minio(self.settings), "server", "--quiet", "--address=:9000", objects])
         certs, address = self.home / "certs", self.lab.address[META]
         make_missing(certs, "admin", ["server"], [address])
         os.environ.update(
@@ -92,9 +89,22 @@ class Site:
         serving = ["server", f"--data={self.home}/meta", f"--listen={address}:7420", "--backup-check=0s"]
         identity = [f"--tls-ca={certs}/ca.crt", f"--tls-cert={certs}/server.crt", f"--tls-key={certs}/server.key"]
         server = self.start("metadata", META, [*_KEELFS, *serving, *identity])
+        self.endpoint, self.objects = self.start_store(9000)
         wait_until(lambda: "ready" in delay.read_text(), "the link does not start", delay)
-        self.await_port(STORE, 9000, minio)
         self.await_port(META, 7421, server)
+
+    def start_store(self, port: int, *, tls: bool = False) -> tuple[str, Path]:
+        """Start MinIO. Returns its endpoint and its directory. With `tls`, the cluster's CA signs its certificate."""
+        objects = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-bench-", dir="/dev/shm"))
+        address, certs = self.lab.address[STORE], self.fresh("minio-certs")
+        certs.mkdir()
+        if tls:
+            made = make_node(self.home / "certs", certs.name, [address])
+            made.rename(certs / "public.crt")
+            made.with_suffix(".key").rename(certs / "private.key")
+        command = [find_minio(self.settings), "server", "--quiet", f"--certs-dir={certs}", f"--address=:{port}", objects]
+        self.await_port(STORE, port, self.start("store", STORE, command))
+        return f"{'https' if tls else 'http'}://{address}:{port}", Path(objects)
 
     def start(self, role: str, host: str, command: Sequence[str]) -> Path:
         """Run a program on a host until the site or the enclosing `scope` ends. Returns its log."""
@@ -130,22 +140,24 @@ class Site:
     def url(self, volume: str) -> str:
         return f"keel://{self.lab.address[META]}:7420/{volume}"
 
-    def format(self, volume: str, *options: str) -> None:
-        self.keelfs(STORE, "format", self.url(volume), f"--store=s3://keelfs?endpoint={self.endpoint}", *options)
+    def format(self, volume: str, *options: str, endpoint: str = "") -> None:
+        self.keelfs(STORE, "format", self.url(volume), f"--store=s3://keelfs?endpoint={endpoint or self.endpoint}", *options)
 
-    def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME) -> list[Path]:
-        """A mount of KeelFS with an empty cache on each host."""
+    def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME, cache: Path | None = None) -> list[Path]:
+        """A mount of KeelFS on each host. Its cache is empty, unless the caller gives it one."""
         command = [*_KEELFS, "mount", f"--cache-size={CACHE_MIB}MiB", *self.settings.mount_options, *options, self.url(volume)]
-        return self.mount_with(hosts, lambda cache: [*command, f"--cache-dir={cache}"])
+        return self.mount_with(hosts, lambda own: [*command, f"--cache-dir={own}"], cache)
 
-    def mount_with(self, hosts: Sequence[str], command: Callable[[Path], Sequence[str]]) -> list[Path]:
+    def mount_with(
+        self, hosts: Sequence[str], command: Callable[[Path], Sequence[str]], cache: Path | None = None
+    ) -> list[Path]:
         """`command` is given a cache directory, and returns all words but the mountpoint."""
         logs = {}
         for host in hosts:
-            place, cache = self.fresh(host), self.fresh("cache")
+            place, empty = self.fresh(host), self.fresh("cache")
             place.mkdir()
-            self._stack.callback(shutil.rmtree, cache, ignore_errors=True)
-            logs[place] = self.start("mounts", host, [*command(cache), str(place)])
+            self._stack.callback(shutil.rmtree, empty, ignore_errors=True)
+            logs[place] = self.start("mounts", host, [*command(cache or empty), str(place)])
             self._stack.callback(_unmount, place)
         for place, log in logs.items():
             wait_until(place.is_mount, "a mount does not start", log)

@@ -28,6 +28,7 @@ from tests.kubernetes.harness import programs
         (Figure("sent", "MB", 101, 100, "model", 1.02), "| 1.01 | ≤ 1.02 | yes |"),
         (Figure("sent", "MB", 200, 100, "model", 1.02), "| 2 | ≤ 1.02 | **no** |"),
         (Figure("sent", "MB", 800, 100, "model"), "| 8 |  |  |"),
+        (Figure("lock", "s/GB", 0.3, goal=0.25), "| lock | 0.3 s/GB |  |  | ≤ 0.25 | **no** |"),
     ],
 )
 def test_a_figure_is_judged_in_the_direction_of_its_unit(figure, row):

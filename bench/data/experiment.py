@@ -1,0 +1,181 @@
+"""The cases of the benchmark. All mounts run on the store's host, so no link limits them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import shutil
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+from unittest.mock import patch
+
+from bench.data.lock_time import LockTime
+from bench.data.meter import Meter, Sample, profiled
+from bench.models import jobs
+from bench.models.figures import number
+from bench.models.juicefs import start_juicefs
+from bench.models.link import STORE
+from bench.models.site import Site
+from bench.programs import BenchError
+
+KEELFS, JUICEFS = "keelfs", "juicefs"
+LOCKED: Final = "lock"  # KeelFS on a store with TLS, with lock_time.c
+CASES: Final = ("write", "cold", "random", "cached", "single")
+STREAMS: Final = 4
+SHARD_STREAMS: Final = (16, 64)
+_FILE_MIB: Final = 192  # of each stream. Together they are much larger than a mount's buffer.
+_SHARD_MIB: Final = 32
+_RANDOM_READS: Final = 1500  # of each stream
+_FILLS_MAX: Final = 8
+#: A read came from the disk cache if the store sent less than this share of the files.
+_STRAY: Final = 0.02
+
+Samples = dict[tuple[str, str], list[Sample]]  # by system and case
+
+
+@dataclass(frozen=True, slots=True)
+class System:
+    name: str
+    mount: Callable[[Path], list[Path]]  # takes the cache directory
+    objects: Path  # MinIO's directory
+    lock: LockTime | None = None
+
+
+class Experiment:
+    """Collects `samples`. `profiles`: a directory for py-spy's stacks of each case of KeelFS, if they are wanted."""
+
+    def __init__(self, site: Site, profiles: Path | None) -> None:
+        self._site, self._profiles = site, profiles
+        self._size = site.settings.size(_FILE_MIB)
+        self.samples: Samples = defaultdict(list)
+
+    def keelfs(self, *options: str) -> System:
+        return System(KEELFS, lambda cache: self._site.mount([STORE], *options, cache=cache), self._site.objects)
+
+    def juicefs(self) -> tuple[str, System]:
+        """With its name and version."""
+        title, mount = start_juicefs(self._site)
+        return title, System(JUICEFS, partial(mount, [STORE]), self._site.objects)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[System]:
+        """A volume on a second MinIO, which has TLS."""
+        site, lock = self._site, LockTime(self._site.fresh("lock"))
+
+        def mount(cache: Path) -> list[Path]:
+            with patch.dict(os.environ, lock.environment):
+                return site.mount([STORE], volume=LOCKED, cache=cache)
+
+        with site.scope(), patch.dict(os.environ, AWS_CA_BUNDLE=os.environ["KEELFS_TLS_CA"]):
+            endpoint, objects = site.start_store(9443, tls=True)
+            site.format(LOCKED, endpoint=endpoint)
+            yield System(LOCKED, mount, objects, lock)
+
+    def turn(self, system: System, cases: Collection[str]) -> None:
+        """Write new files and read them. Writing, cold reading and cached reading each get a new mount, with empty memory."""
+        folder, found = self._site.fresh("streams").name, {}
+        with self._storage(system) as cache:
+            with self._mounted(system, cache) as (root, meter):
+                (root / folder).mkdir()
+                found["write"] = self._run(system, "write", meter, root / folder, is_wanted="write" in cases)
+            shutil.rmtree(cache, ignore_errors=True)
+            cached = [case for case in ("random", "cached", "single") if case in cases]
+            if cached or "cold" in cases:
+                with self._mounted(system, cache) as (root, meter):
+                    found["cold"] = self._run(system, "cold", meter, root / folder, is_wanted="cold" in cases)
+                    if cached:
+                        self._fill(meter, root / folder)
+            if cached:
+                found |= self._from_cache(system, cached, cache, folder)
+        for case in cases:
+            self.samples[system.name, case].append(found[case])
+
+    def _from_cache(self, system: System, cases: Sequence[str], cache: Path, folder: str) -> dict[str, Sample]:
+        for _ in range(_FILLS_MAX):
+            with self._mounted(system, cache) as (root, meter):
+                found = {case: self._run(system, case, meter, root / folder) for case in cases}
+                if all(map(self._is_cached, found.values())):
+                    return found
+                self._fill(meter, root / folder)
+        raise BenchError(f"{system.name} does not keep the files in its disk cache; check the free space of --home")
+
+    def _fill(self, meter: Meter, folder: Path) -> None:
+        """Both systems leave blocks out of the cache while its disk is slower than the store."""
+        for _ in range(_FILLS_MAX):
+            if self._is_cached(meter.measure(*self._work("cold", folder))):
+                return
+
+    def _is_cached(self, sample: Sample) -> bool:
+        return sample.store_mb < _STRAY * self._size * STREAMS / 1e6
+
+    def _run(self, system: System, case: str, meter: Meter, folder: Path, *, is_wanted: bool = True) -> Sample:
+        work = self._work(case, folder)
+        return self._shown(system, case, meter, *work) if is_wanted else meter.measure(*work)
+
+    def _work(self, case: str, folder: Path) -> tuple[Sequence[jobs.Job], int]:
+        """The jobs of a case, and the bytes that they move. The kernel forgets the pages that they will read."""
+        size, paths = self._size, [folder / str(at) for at in range(STREAMS)]
+        if case == "write":
+            return [partial(jobs.write_file, path, size) for path in paths], STREAMS * size
+        for path in paths:
+            jobs.drop_pages(path)
+        if case == "random":
+            pages = range(0, size, jobs.PAGE_BYTES)
+            offsets = random.Random(0).sample(pages, min(_RANDOM_READS, len(pages) // 16))
+            return [partial(jobs.read_pages, path, offsets) for path in paths], STREAMS * len(offsets) * jobs.PAGE_BYTES
+        readers = [partial(jobs.read_model, path, size) for path in paths]
+        return [partial(_in_sequence, readers)] if case == "single" else readers, STREAMS * size
+
+    def shards(self) -> None:
+        """A data loader reads shards, several at a time. Its mount has no disk cache, which would hide repeated fetches."""
+        system, size = self.keelfs("--cache-size=0"), self._site.settings.size(_SHARD_MIB)
+        names = [f"shard{at}" for at in range(max(SHARD_STREAMS))]
+        with self._storage(system) as cache:
+            writers = [partial(jobs.write_file, self._site.source / name, size) for name in names]
+            jobs.together([partial(_in_sequence, writers[at::STREAMS]) for at in range(STREAMS)])
+            for count in SHARD_STREAMS:
+                with self._mounted(system, cache) as (root, meter):
+                    groups = [[root / name for name in names[at : at + count]] for at in range(0, len(names), count)]
+                    loader = partial(_in_sequence, [partial(jobs.read_in_turns, paths, size) for paths in groups])
+                    case = f"streams{count}"
+                    self.samples[KEELFS, case].append(self._shown(system, case, meter, [loader], size * len(names)))
+
+    def _shown(self, system: System, case: str, meter: Meter, work: Sequence[jobs.Job], size: int) -> Sample:
+        with contextlib.ExitStack() as stack:
+            if self._profiles and system.name != JUICEFS:
+                stack.enter_context(profiled(meter.pid, self._profiles / f"stacks-{system.name}-{case}.txt"))
+            sample = meter.measure(work, size)
+            shown = " ".join(f"{name}={number(value)}" for name, value in asdict(sample).items() if value)
+            print(f"{system.name} {case}: {shown}", file=sys.stderr)
+        return sample
+
+    @contextlib.contextmanager
+    def _storage(self, system: System) -> Iterator[Path]:
+        """Yields a cache directory. Afterwards it frees that, and the blocks in MinIO, which would fill the memory."""
+        cache = self._site.fresh("cache")
+        try:
+            yield cache
+        finally:
+            for directory in (cache, *system.objects.glob("*/*/chunks")):
+                shutil.rmtree(directory, ignore_errors=True)
+
+    @contextlib.contextmanager
+    def _mounted(self, system: System, cache: Path) -> Iterator[tuple[Path, Meter]]:
+        with self._site.scope():
+            (root,) = system.mount(cache)
+            # The first transfer loads libraries and makes a connection. That belongs to no case.
+            apart = root / self._site.fresh("first").name
+            apart.mkdir()
+            jobs.write_file(apart / "file", jobs.MIB)
+            yield root, Meter(self._site, system.lock)
+
+
+def _in_sequence(work: Sequence[jobs.Job]) -> None:
+    for job in work:
+        job()

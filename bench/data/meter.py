@@ -1,0 +1,107 @@
+"""What a mount uses while programs work on it."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from bench import processes
+from bench.data.lock_time import LockTime
+from bench.models import jobs
+from bench.models.site import Site
+from bench.profile import PY_SPY
+from bench.programs import BenchError, run
+
+#: A mount is idle when it uses less than this share of a core for that long.
+_IDLE_SHARE, _IDLE_S = 0.05, 0.1
+_SETTLE_S_MAX: Final = 10.0
+_HOTTEST: Final = 25
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """One run of one case. CPU times are those of the mount, in seconds per GB."""
+
+    mb_per_s: float
+    cpu: float
+    busiest_thread: float
+    main_thread: float
+    lock: float  # 0 if it was not measured
+    programs_cpu: float  # of the readers or writers
+    moved_mb: float  # by the programs
+    store_mb: float  # what the store sent or stored
+    memory_mib: float  # the peak above the idle size
+
+
+class Meter:
+    """Observes the newest mount and the newest store of a site. The mount's present size counts as its idle size."""
+
+    def __init__(self, site: Site, lock: LockTime | None) -> None:
+        self._home, self._lock = site.home, lock
+        self._store = site.pids("store")[-1]
+        self._pids = processes.with_descendants(site.pids("mounts")[-1])
+        self.pid = self._pids[0]
+        self._idle_bytes = processes.memory_bytes(self.pid)[0]
+
+    def measure(self, work: Sequence[jobs.Job], size: int) -> Sample:
+        """Run jobs that move `size` bytes in all. Work that the mount does after their end counts as its CPU time."""
+        run(["sync", "--file-system", str(self._home)])
+        processes.reset_peak(self.pid)
+        threads, before = processes.threads_cpu_s(self._pids), self._counters()
+        spans = jobs.together(work)
+        self._settle()
+        cpu_s, lock_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
+        used = {thread: now - threads.get(thread, 0.0) for thread, now in processes.threads_cpu_s(self._pids).items()}
+        gb = size / 1e9
+        return Sample(
+            mb_per_s=size / 1e6 / (max(end for _, end in spans) - min(began for began, _ in spans)),
+            cpu=cpu_s / gb,
+            busiest_thread=max(used.values()) / gb,
+            main_thread=used[self.pid] / gb,
+            lock=lock_s / gb,
+            programs_cpu=programs_s / gb,
+            moved_mb=size / 1e6,
+            store_mb=store_bytes / 1e6,
+            memory_mib=(processes.peak_bytes(self.pid) - self._idle_bytes) / jobs.MIB,
+        )
+
+    def _counters(self) -> tuple[float, float, float, float]:
+        lock_s = self._lock.held_s(self.pid) if self._lock else 0.0
+        return processes.cpu_s(self._pids), lock_s, processes.children_cpu_s(), processes.written_bytes(self._store)
+
+    def _settle(self) -> None:
+        for _ in range(round(_SETTLE_S_MAX / _IDLE_S)):
+            before = processes.cpu_s(self._pids)
+            time.sleep(_IDLE_S)
+            if processes.cpu_s(self._pids) - before < _IDLE_SHARE * _IDLE_S:
+                return
+
+
+@contextlib.contextmanager
+def profiled(pid: int, file: Path) -> Iterator[None]:
+    """py-spy writes the stacks that hold the interpreter lock into `file`. The most frequent lines are printed."""
+    command = [PY_SPY, "record", "--gil", "--nonblocking", "--rate=500", "--format=raw", f"--output={file}", f"--pid={pid}"]
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as sampler:
+        try:
+            if not sampler.stdout or not sampler.stdout.readline():  # it greets when it has attached
+                raise BenchError("py-spy failed; its error is shown above")
+            yield
+        finally:
+            sampler.send_signal(signal.SIGINT)
+            sampler.communicate()
+    counts: Counter[str] = Counter()
+    for line in file.read_text().splitlines():
+        frames, _, count = line.rpartition(" ")
+        counts[frames.rpartition(";")[2]] += int(count)
+    print(f"{counts.total()} samples under the lock, in {file}", file=sys.stderr)
+    for frame, samples in counts.most_common(_HOTTEST):
+        print(f"{samples / counts.total():6.1%} {frame}", file=sys.stderr)
