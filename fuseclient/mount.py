@@ -327,7 +327,7 @@ async def _kernel_driver(
     config: MountConfig, options: kernel_mount.MountOptions, operations: Operations, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
     wanted = WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
-    chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid)
+    chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid).for_buffer(config.buffer_bytes)
     if config.worker is not None:
         async with config.worker.driver(config.mountpoint, options, chosen, operations, meter) as recording:
             yield recording

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -37,7 +38,7 @@ def parse_dying(status: str) -> bool:
 def is_dying(pid: int) -> bool:
     """Whether a thread is being killed. `pid`: its number in our namespace, or 0 if we cannot see it; it then keeps waiting."""
     try:
-        return parse_dying(Path(f"/proc/{pid}/status").read_text())
+        return parse_dying(Path(f"/proc/{pid}/status").read_text(errors="replace"))
     except OSError:
         return False
 
@@ -47,23 +48,28 @@ def parse_exiting(stat: str) -> bool:
     return bool(int(stat.rpartition(")")[2].split()[6]) & _PF_EXITING)
 
 
-def is_exiting(pid: int) -> bool:
-    """Whether a thread has begun to exit. False if we cannot see it."""
-    try:
-        return parse_exiting(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
-    except (OSError, ValueError, IndexError):
-        return False
-
-
 def parse_killed(stat: str) -> bool:
     """Whether /proc/PID/stat shows a thread that exits because of a signal. Its field 52 has the form of waitpid's status."""
     return parse_exiting(stat) and os.WIFSIGNALED(int(stat.rpartition(")")[2].split()[49]))
 
 
+def is_exiting(pid: int) -> bool:
+    """Whether a thread closes its files because it exits. False if we cannot see it."""
+    return _exit_shows(pid, parse_exiting)
+
+
 def was_killed(pid: int) -> bool:
-    """Whether a thread exits because of a signal. False if we cannot see it, or may not trace it."""
+    """Whether a signal is the cause of that. False if we cannot see the thread, or may not trace it."""
+    return _exit_shows(pid, parse_killed)
+
+
+def _exit_shows(pid: int, parse: Callable[[str], bool]) -> bool:
+    """execve(2) closes files while it holds a lock that readers of /proc/PID/stat wait for. That would be a deadlock, so this
+    reads the file only for a thread without memory. A thread that exits releases its memory before its files."""
     try:
-        return parse_killed(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
+        if b"\nVmSize:" in Path(f"/proc/{pid}/status").read_bytes():
+            return False
+        return parse(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
     except (OSError, ValueError, IndexError):
         return False
 

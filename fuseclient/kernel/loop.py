@@ -10,8 +10,8 @@ Other signals do not end a wait (callers.py says why), except that for a lock: i
 lock. Other operations are cancelled only when serving ends.
 
 A program that has exited cannot be killed any more, but its last close may still wait for data to be stored. It is released
-when the metadata service has been away for EXIT_GRACE_S, or at the next check if a signal ended it. The kernel sends no
-INTERRUPT for direct I/O either, so that check also looks for killed callers of those.
+when the metadata service has been away for EXIT_GRACE_S, or within two seconds if a signal ended it. The kernel sends no
+INTERRUPT for direct I/O either, so the same timer also releases its killed callers.
 
 Threads send the long answers to READ, because the kernel copies the data in the sender's system call.
 
@@ -133,7 +133,7 @@ class KernelDriver:
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
         self._to_repeat: set[int] = set()  # reads whose pages a drop has skipped
         self._notifier.blockers = self._blockers
-        self._closing_s: dict[int, float] = {}  # flushes that wait, and when a check first saw them
+        self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
         self._watching_exits = False
         self._failures = 0
@@ -518,13 +518,14 @@ class KernelDriver:
         """Release the callers that the kernel cannot interrupt. Data that they have written is stored later."""
         now_s, is_cut_off = monotonic(), self._port.operations.is_cut_off()
         waiting = {unique: pending for unique, pending in self._pending.items() if pending.route.opcode in _UNINTERRUPTED}
-        seen_s, self._closing_s = self._closing_s, {}
-        for unique, (_, route, _, request, pid, _, _) in waiting.items():
+        seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
+        dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
+        for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
+            _, route, _, request, pid, _, _ = waiting[unique]
             if route.opcode == Opcode.FLUSH:
-                self._closing_s[unique] = since_s = seen_s.get(unique, now_s)
-                is_gone = was_killed(pid) or (is_cut_off and now_s - since_s >= EXIT_GRACE_S and is_exiting(pid))
+                is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
             else:
-                is_gone = bool(request.flags & os.O_DIRECT) and is_dying(pid)
+                is_gone = bool(request.flags & os.O_DIRECT) and dying(pid)
             if is_gone:
                 self._leave(unique, errno.EINTR)
         self._watching_exits = bool(waiting) and self._ended is not None and not self._ended.done()

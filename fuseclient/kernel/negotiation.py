@@ -46,13 +46,17 @@ class DriverOptions(NamedTuple):
     """Settings of the driver. The defaults are based on measurements."""
 
     #: The kernel holds back further reads when so many wait. With few, readers that wait for the store would stop cached reads.
-    max_background: int = 8192
-    congestion_threshold: int = 6144
+    #: But one large direct write sends so many requests at once, and the mount must copy them all, even if its buffer is full.
+    max_background: int = 512
     adaptive_readdirplus: bool = True  # the kernel requests attributes only for directories whose entries are used
     turn_s: float = 0.001  # how long requests are read before other tasks get their turn
     stop_grace_s: float = 10.0
     suid: bool = False  # set-id bits take effect on this mount
     wanted: int = int(WANTED)
+
+    def for_buffer(self, buffer_bytes: int) -> DriverOptions:
+        """A larger buffer holds more requests. The protocol has 16 bits for their number."""
+        return self._replace(max_background=min(max(self.max_background, buffer_bytes // MAX_WRITE_BYTES), 0xFFFF))
 
 
 class Negotiated(NamedTuple):
@@ -89,7 +93,7 @@ def init_reply(init: Init, agreed: Negotiated, options: DriverOptions) -> bytes:
         init.max_readahead,
         agreed.flags & 0xFFFFFFFF,
         options.max_background,
-        options.congestion_threshold,
+        options.max_background * 3 // 4,
         agreed.max_write,
         1,  # time granularity, nanoseconds
         agreed.max_write // PAGE_BYTES,

@@ -7,6 +7,7 @@ import errno
 import os
 import socket
 import struct
+import subprocess
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -265,6 +266,7 @@ async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_i
 ) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_exiting", lambda pid: True)
     monkeypatch.setattr("keelfs.fuseclient.kernel.loop.EXIT_GRACE_S", 0.01)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.loop._LOOK_FOR_EXITS_S", 0.01)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.flush = lambda *_: gate  # type: ignore[method-assign,assignment]
     kernel.toy.cut_off = cut_off
@@ -401,3 +403,22 @@ async def test_a_program_whose_caller_died_before_the_open_is_not_starting_any_m
     file = Opened(7)
     unseen.succeeded(port, opcode, ROOT, (kernel.toy.getattr(ROOT, None), file) if creates else file)
     assert not port.programs
+
+
+def test_the_stat_of_a_running_thread_is_never_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """execve(2) holds that file's lock while it waits for its FLUSH, so the mount and the program would wait for each other."""
+    monkeypatch.setattr(callers, "parse_exiting", lambda stat: pytest.fail("it was read"))
+    assert not callers.is_exiting(os.getpid())
+    assert not callers.was_killed(os.getpid())
+
+
+@pytest.mark.parametrize(("script", "is_killed"), [("exit 9", False), ("kill $$", True)])
+def test_an_exit_is_told_from_a_kill(script: str, is_killed: bool) -> None:
+    with subprocess.Popen(["sh", "-c", script]) as process:
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert (callers.is_exiting(process.pid), callers.was_killed(process.pid)) == (True, is_killed)
+
+
+def test_the_kernel_sends_no_more_writes_at_once_than_a_large_buffer_holds() -> None:
+    """One direct write of 2 GiB arrived all at once."""
+    assert [DriverOptions().for_buffer(mib << 20).max_background for mib in (300, 4096, 1 << 20)] == [512, 4096, 0xFFFF]
