@@ -68,7 +68,9 @@ class Log:
     async def copy(self, data: bytes) -> pb.CompactChunk:
         """Upload `data`, and describe a compaction that replaces the whole file by it."""
         number, known = await new_slice(self.eve), await self.service.read_with_owners(self.ino, 0)
-        self.store.put(self.names.key(number, 0, len(data)), block.encode(data, block.BlockId(self.uuid, number, 0, len(data))))
+        self.store.put(
+            self.names.key(number, 0, len(data)), [block.encode(data, block.BlockId(self.uuid, number, 0, len(data)))]
+        )
         digest = compaction.digest(known.extents)
         return pb.CompactChunk(ino=self.ino, slice=number, pos=[0], len=[len(data)], digest=digest, fills=True)
 

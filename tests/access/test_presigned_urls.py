@@ -91,7 +91,7 @@ class Scene:
     async def pack(self, files: dict[int, bytes]) -> int:
         number, payload, off = await new_slice(self.admin), b"".join(files.values()), 0
         [urls] = (await self.admin.read(slice_urls=pb.SliceUrls(slice=number, size=len(payload)))).urls
-        body = b"".join(block.encode(payload, block.BlockId(self.uuid, number, 0, len(payload))))
+        body = bytes(block.encode(payload, block.BlockId(self.uuid, number, 0, len(payload))))
         assert send("PUT", urls.put[0], body, put_headers(len(body)))[0] == 200
         for ino, data in files.items():
             part = pb.NewSlice(slice=number, size=len(payload), off=off, len=len(data), joins=off > 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 
 import pytest
+from blake3 import blake3
 from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
@@ -28,70 +29,96 @@ def _payload(size: int) -> bytes:
 @given(sizes)
 def test_round_trip(size: int) -> None:
     payload = _payload(size)
-    data = b"".join(block.encode(payload, _block(len(payload))))
+    data = bytes(block.encode(payload, _block(len(payload))))
     assert len(data) == block.object_bytes(size)
     assert data.startswith(payload)
-    segments = block.split(data, _block(size))
-    assert b"".join(segments) == payload
-    assert all(len(segment) == SEGMENT_BYTES for segment in segments[:-1])
+    assert block.decode(data, _block(size)) == payload
 
 
 @given(sizes, st.data())
 def test_ranges_are_proved_alone(size: int, draw: st.DataObject) -> None:
     payload = _payload(size)
-    data = b"".join(block.encode(payload, _block(len(payload))))
+    data = bytes(block.encode(payload, _block(len(payload))))
     trailer = block.parse_trailer(data[size:], _block(size))
     first = draw.draw(st.integers(0, block.segment_count(size) - 1))
     count = draw.draw(st.integers(1, block.segment_count(size) - first))
     start, length = block.segment_range(trailer, first, count)
-    assert b"".join(block.verify(trailer, first, data[start : start + length])) == payload[start : start + length]
+    assert bytes(block.verify(trailer, first, count, data[start : start + length])) == payload[start : start + length]
     if block.segment_count(size) > 1 and first:
         with pytest.raises(BlockCorrupt):
-            block.verify(trailer, first - 1, data[start : start + length])
+            block.verify(trailer, first - 1, count, data[start : start + length])
 
 
 @given(sizes, st.data())
 def test_no_flipped_bit_is_missed(size: int, draw: st.DataObject) -> None:
-    data = bytearray(b"".join(block.encode(_payload(size), _block(size))))
+    data = bytearray(bytes(block.encode(_payload(size), _block(size))))
     bit = draw.draw(st.integers(0, len(data) * 8 - 1))
     data[bit // 8] ^= 1 << bit % 8
     with pytest.raises(BlockCorrupt):
-        block.split(bytes(data), _block(size))
+        block.decode(bytes(data), _block(size))
 
 
 @given(sizes, st.integers(-5, 5).filter(bool))
 def test_another_size_is_refused(size: int, by: int) -> None:
-    data = b"".join(block.encode(_payload(size), _block(size)))
+    data = bytes(block.encode(_payload(size), _block(size)))
     with pytest.raises(BlockCorrupt):
-        block.split(data, _block(size + by if size + by > 0 else size + 1))
+        block.decode(data, _block(size + by if size + by > 0 else size + 1))
     with pytest.raises(BlockCorrupt):
-        block.split(data + bytes(by) if by > 0 else data[:by], _block(size))
+        block.decode(data + bytes(by) if by > 0 else data[:by], _block(size))
 
 
 def test_the_payload_is_not_copied() -> None:
-    payload = bytearray(b"x" * 1000)
-    assert block.encode(payload, _block(len(payload)))[0] is payload
+    room = memoryview(bytearray(b"x" * 1000 + b"old secrets" * 100))
+    data = block.encode(room[:1000], _block(1000), room=room)
+    assert data.obj is room.obj is block.decode(data, _block(1000)).obj
+    assert data == block.encode(b"x" * 1000, _block(1000))
+
+
+@pytest.mark.parametrize("damaged", range(4))
+def test_one_checksum_call_still_names_the_damaged_segment(damaged: int) -> None:
+    size = 3 * SEGMENT_BYTES + 7
+    data = bytearray(block.encode(_payload(size), _block(size)))
+    data[damaged * SEGMENT_BYTES + 1] ^= 1
+    with pytest.raises(BlockCorrupt, match=f"segment {damaged} "):
+        block.decode(data, _block(size))
 
 
 def test_unknown_flags_are_refused() -> None:
-    data = bytearray(b"".join(block.encode(b"hello", _block(5))))
+    data = bytearray(bytes(block.encode(b"hello", _block(5))))
     at = len(data) - block.FOOTER.size + len(block.MAGIC) + 1
     data[at] = 1
     body = bytes(data[5:-4])
     data[-4:] = crc32c(body).to_bytes(4, "little")
     with pytest.raises(BlockCorrupt, match="newer"):
-        block.split(bytes(data), _block(5))
+        block.decode(bytes(data), _block(5))
+
+
+def _known(hash_kind: int, crc: str) -> bytes:
+    """CRC32C("123456789") is e3069283."""
+    identity = hashlib.sha256(b"f00d").hexdigest()[:32] + "0700000000000000" + "03000000"
+    footer = f"4b45454c424c4b0a 02 00 10 {hash_kind:02x} 09000000 09000000 {crc}"
+    return b"123456789" + bytes.fromhex("839206e3" + identity + footer)
 
 
 def test_known_bytes() -> None:
-    """The format is on disks: it does not change by accident. CRC32C("123456789") is e3069283."""
-    assert b"".join(block.encode(b"123456789", _block(9))).hex() == (
-        b"123456789".hex() + "839206e3" + _KNOWN_IDENTITY + "4b45454c424c4b0a" + "02001000" + "09000000" * 2 + _KNOWN_CRC
-    )
+    """The format is on disks: it does not change by accident."""
+    data, hashes = _known(1, "cc6ebaf4"), blake3(b"123456789").digest()
+    assert block.encode(b"123456789", _block(9)) == data
+    assert block.prove(data, _block(9)) == (hashlib.sha256(hashes + data[9:]).digest(), hashes)
 
 
-_KNOWN_IDENTITY = hashlib.sha256(b"f00d").hexdigest()[:32] + "0700000000000000" + "03000000"
-_KNOWN_CRC = "84b88400"
+def test_an_object_of_version_0_2_keeps_its_digest() -> None:
+    data, hashes = _known(0, "84b88400"), hashlib.sha256(b"123456789").digest()
+    assert block.decode(data, _block(9)) == b"123456789"
+    assert block.prove(data, _block(9)) == (hashlib.sha256(hashes + data[9:]).digest(), hashes)
+    for trailer in (block.parse_trailer(data, _block(9)), block.plain_layout(data, 9)):
+        assert block.verify_by_hashes(trailer, hashes, 0, 1, memoryview(data)) == b"123456789"
+
+
+def test_an_unknown_kind_of_hash_proves_nothing() -> None:
+    data = _known(2, "")
+    with pytest.raises(BlockCorrupt, match="newer"):
+        block.prove(data + crc32c(data[9:]).to_bytes(4, "little"), _block(9))
 
 
 @pytest.mark.parametrize(
@@ -103,20 +130,16 @@ _KNOWN_CRC = "84b88400"
     ],
 )
 def test_another_blocks_object_is_refused(other: BlockId, why: str) -> None:
-    data = b"".join(block.encode(b"123456789", _block(9)))
+    data = bytes(block.encode(b"123456789", _block(9)))
     with pytest.raises(BlockCorrupt, match=why):
-        block.split(data, other)
+        block.decode(data, other)
 
 
 def test_version_1_is_refused_by_name() -> None:
     """What KeelFS wrote before objects said which block they hold."""
     data = b"123456789" + bytes.fromhex("839206e3" + "4b45454c424c4b0a" + "01001000" + "09000000" * 2 + "1178b8f7")
     with pytest.raises(BlockCorrupt, match="format version 1, and this keelfs reads version 2"):
-        block.split(data, _block(9))
-
-
-def test_checksums_are_computed_in_c() -> None:
-    assert block.checksums_are_fast()
+        block.decode(data, _block(9))
 
 
 def test_empty_and_huge_are_refused() -> None:

@@ -25,7 +25,7 @@ def put(store: MemoryStore, slice_id: int, size: int, skip: int = -1) -> list[st
         length = block_size(size, index, BLOCK)
         keys.append(object_key("v", slice_id, index, length))
         if index != skip:
-            store.put(keys[-1], block.encode(bytes([slice_id % 251]) * length, NAMES.block(keys[-1])))
+            store.put(keys[-1], [block.encode(bytes([slice_id % 251]) * length, NAMES.block(keys[-1]))])
     return keys
 
 

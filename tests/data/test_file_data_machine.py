@@ -14,6 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
+from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ASKED
@@ -46,6 +47,9 @@ def _expect(error: FsError, *numbers: int) -> None:
 class FileMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
+        self.patch = pytest.MonkeyPatch()  # blocks move to roomy buffers, whose old data must never show
+        self.patch.setattr(buffers, "LARGE_BYTES", 3000)
+        self.patch.setattr(buffers, "allocate", lambda size: memoryview(bytearray(b"?" * size)))
         self.loop = asyncio.new_event_loop()
         self.store = MemoryStore()
         self.threads = ManualThreads()
@@ -397,12 +401,18 @@ class FileMachine(RuleBasedStateMachine):
                 assert key in self.store.objects
 
     def teardown(self) -> None:
+        try:
+            self._check_the_end()
+        finally:
+            self.patch.undo()
+
+    def _check_the_end(self) -> None:
         self._settle()
         self._flush()
         for at in (0, NEAR, CHUNK_BYTES - NEAR, CHUNK_BYTES):
             assert self._read(at, NEAR) == self._expected(at, NEAR)
         self._run(self.path.close())
-        assert self.path.stats()["dirty_bytes"] == 0
+        assert (self.path.transfers.budget.used, self.path.transfers.budget.uploading) == (0, 0)
         garbage = {int(key.split("/")[-1].split("_")[0]) for key in self.store.objects} - self.service.committed
         assert not garbage
         assert not self.service.open_numbers

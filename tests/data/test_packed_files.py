@@ -52,7 +52,7 @@ class World:
         """Append to each of the files from one new pack, and return the pack's key."""
         number, payload = await self.service.new_slice_id(), os.urandom(size * len(files))
         key = SETTINGS.objects.key(number, 0, len(payload))
-        self.store.put(key, block.encode(payload, SETTINGS.objects.block(key)))
+        self.store.put(key, [block.encode(payload, SETTINGS.objects.block(key))])
         for at, ino in enumerate(files):
             new = pb.NewSlice(slice=number, size=len(payload), off=at * size, len=size, joins=at > 0)
             await self.change(commit_slices=pb.CommitSlices(ino=ino, slices=[new], append=True))

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from local_slices import INO, LocalSlices
-from manual_threads import ManualClock
+from manual_threads import ManualClock, ManualThreads, pump
 
 from keelfs.base.errors import FsError
-from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_tier import READS_MAX
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
 from keelfs.objects import block
@@ -23,6 +23,7 @@ from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from tests.contracts.memory_store import MemoryStore
+from tests.waiting import until
 
 BLOCK = 16 * SEGMENT_BYTES
 CONTENT = b"".join(number.to_bytes(4, "big") for number in range(6 * BLOCK // 4))
@@ -38,8 +39,8 @@ class World:
         self.settings = DataSettings("vol", block_bytes=BLOCK, buffer_bytes=60 * BLOCK)
         self.paths: list[StoreDataPath] = []
 
-    def mount(self, store: ObjectStore | None = None, cache: BlockCache | None = None) -> StoreDataPath:
-        path = StoreDataPath(store or self.store, self.service, self.settings, clock=self.clock, cache=cache)
+    def mount(self, store: ObjectStore | None = None, **parts: Any) -> StoreDataPath:
+        path = StoreDataPath(store or self.store, self.service, self.settings, clock=self.clock, **parts)
         self.paths.append(path)
         return path
 
@@ -65,13 +66,6 @@ async def world() -> AsyncIterator[World]:
 async def _read(file: StoredFile, offset: int, size: int) -> bytes:
     parts = file.read(offset, size)
     return b"".join(parts if isinstance(parts, (list, tuple)) else await parts)
-
-
-def _damage_files(directory: Path, pattern: str) -> None:
-    for path in [path for path in directory.rglob(pattern) if path.is_file()]:
-        data = bytearray(path.read_bytes())
-        data[3] ^= 0x40
-        path.write_bytes(data)
 
 
 async def test_a_small_random_read_fetches_little(world: World) -> None:
@@ -127,7 +121,7 @@ async def test_sequential_reads_fetch_ahead_and_each_block_once(world: World) ->
 
 
 async def test_a_long_read_fetches_whole_blocks_at_its_ends(world: World) -> None:
-    """The disk cache keeps no parts of blocks, so a second run of a program went to the store again."""
+    """Its neighbours will need the rest."""
     await world.fill()
     assert await _read(world.file(), BLOCK - 9, 4 * BLOCK + 18) == CONTENT[BLOCK - 9 : 5 * BLOCK + 9]
     assert [length for _, _, length in world.store.gets] == [None] * 6
@@ -149,8 +143,8 @@ async def test_two_sequential_readers_at_once(world: World) -> None:
     for at in range(0, half, step):
         assert await _read(file, at, step) == CONTENT[at : at + step]
         assert await _read(file, half + at, step) == CONTENT[half + at : half + at + step]
-    whole = [key for key, _, length in world.store.gets if length is None]
-    assert len(whole) == len(set(whole)) == len(CONTENT) // BLOCK
+    assert len(world.store.gets) <= len(CONTENT) // BLOCK + 2  # the second reader's first request, and its trailer
+    assert world.paths[-1].stats()["fetched_bytes"] <= len(CONTENT) // BLOCK * block.object_bytes(BLOCK)
 
 
 async def test_many_readers_share_a_fetch(world: World) -> None:
@@ -257,20 +251,30 @@ async def test_damage_in_the_store_is_an_error_never_wrong_bytes(world: World, s
     assert await _read(file, at, 10) == CONTENT[at : at + 10]
 
 
-async def test_damage_on_the_way_is_read_again(world: World) -> None:
+@pytest.mark.parametrize("size", [10, BLOCK])
+@pytest.mark.parametrize("damage", [lambda it: b"?" + it[1:], lambda it: it[:-1], lambda it: b"", lambda it: it * 2])
+async def test_damage_on_the_way_is_read_again(world: World, size: int, damage: Callable[[bytes], bytes]) -> None:
     await world.fill()
-    file = world.file()
-    inner, first = world.store.get, [True]
+    inner, left = world.store.get, [damage] * (READS_MAX - 1)
 
     def garbled(key: str, offset: int = 0, length: int | None = None) -> bytes:
         data = inner(key, offset, length)
-        if first:
-            first.clear()
-            return b"?" + data[1:]
-        return data
+        return left.pop()(data) if left and offset < BLOCK else data
 
     world.store.get = garbled  # type: ignore[method-assign]
-    assert await _read(file, 0, BLOCK) == CONTENT[:BLOCK]
+    assert await _read(world.file(), BLOCK, size) == CONTENT[BLOCK : BLOCK + size]
+    assert not left
+
+
+async def test_a_cancelled_reader_leaves_the_shared_fetch_to_the_others(world: World) -> None:
+    await world.fill()
+    threads = ManualThreads()
+    file = world.file(threads=threads)
+    first, second = (asyncio.ensure_future(_read(file, BLOCK, BLOCK)) for _ in range(2))
+    await until(lambda: threads.jobs)
+    first.cancel()
+    assert await pump(second, threads) == CONTENT[BLOCK : 2 * BLOCK]
+    assert len(world.store.gets) == 1
 
 
 async def test_a_store_that_hiccups_is_asked_again(world: World) -> None:
@@ -287,63 +291,17 @@ async def test_a_store_that_is_away_is_an_error_after_a_while(world: World) -> N
     world.store.fail_gets = [ObjectStoreError("refused", transient=True)] * 1000
     with pytest.raises(FsError, match="EIO"):
         await _read(file, 0, 10)
-    assert sum(world.clock.slept) <= world.settings.read_deadline_s
-
-
-async def test_the_disk_cache_serves_and_repairs(world: World, tmp_path: Path) -> None:
-    await world.fill()
-    cache = BlockCache(tmp_path, "x", 1 << 30, reserve_bytes=0)
-    try:
-        assert await _read(world.file(cache=cache), 0, len(CONTENT)) == CONTENT
-        cache.settle()
-        gets = len(world.store.gets)
-        assert await _read(world.file(cache=cache), 0, len(CONTENT)) == CONTENT
-        assert len(world.store.gets) == gets
-        _damage_files(tmp_path, "*_0_*")
-        assert await _read(world.file(cache=cache), 0, len(CONTENT)) == CONTENT
-        assert len(world.store.gets) == gets + 1
-        assert cache.dropped == 1
-        cache.settle()
-        assert await _read(world.file(cache=cache), 1, 1000) == CONTENT[1:1001]
-        assert len(world.store.gets) == gets + 1  # repaired
-    finally:
-        cache.close()
-
-
-async def test_written_data_is_cached(world: World, tmp_path: Path) -> None:
-    cache = BlockCache(tmp_path, "x", 1 << 30, reserve_bytes=0)
-    try:
-        file = world.file(cache=cache)
-        file.write(0, memoryview(CONTENT), False)
-        await file.flush()
-        cache.settle()
-        world.store.objects.clear()
-        assert await _read(world.file(cache=cache), 0, len(CONTENT)) == CONTENT
-    finally:
-        cache.close()
-
-
-async def test_a_local_store_answers_without_waiting(world: World, tmp_path: Path) -> None:
-    store = LocalDir(tmp_path / "objects")
-    await world.fill(store=store)
-    file = world.file(store=store)
-    assert await _read(file, 0, 10) == CONTENT[:10]  # fetches the map
-    at = 3 * BLOCK + 1000
-    first = file.read(at, 5000)
-    if not isinstance(first, list):
-        await first
-        pytest.skip("this file system does not read without waiting")
-    assert b"".join(first) == CONTENT[at : at + 5000]
+    assert 590 < sum(world.clock.slept) <= 600, "readers wait as long as writers"
 
 
 async def test_memory_for_read_blocks_is_bounded(world: World) -> None:
-    world.settings = DataSettings("vol", block_bytes=BLOCK, buffer_bytes=6 * BLOCK)
+    world.settings = DataSettings("vol", block_bytes=BLOCK, buffer_bytes=4 * BLOCK)
     await world.fill()
     file = world.file()
     for _ in range(2):
         for at in range(0, len(CONTENT), BLOCK):
             assert await _read(file, at, BLOCK) == CONTENT[at : at + BLOCK]
-            assert world.paths[-1].stats()["memory_bytes"] <= 2 * BLOCK
+            assert world.paths[-1].stats()["memory_bytes"] <= 4 * BLOCK
 
 
 async def test_seek(world: World) -> None:

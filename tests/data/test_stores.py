@@ -105,8 +105,6 @@ def test_links_are_refused(tmp_path: Path) -> None:
             call()
     with pytest.raises(ObjectDenied):
         store.get("f")
-    assert store.read_nowait("v/secret", 0, memoryview(bytearray(3))) == -1
-    assert store.read_nowait("f", 0, memoryview(bytearray(3))) == -1
     assert list(store.list("")) == []
     assert sorted(path.name for path in outside.iterdir()) == ["secret"]
 

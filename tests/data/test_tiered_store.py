@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
 
 import pytest
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
+from keelfs.client.blocks.store_tier import StoreTier
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects import block
@@ -37,18 +41,16 @@ class Pair:
 
     def put(self, *stores: MemoryStore) -> None:
         for store in stores:
-            store.put(KEY, block.encode(PAYLOAD, NAMES.block(KEY)))
+            store.put(KEY, [block.encode(PAYLOAD, NAMES.block(KEY))])
 
     def read(self, start: int = 0, length: int = len(PAYLOAD)) -> bytes:
         """As a mount does, checksums and all."""
 
         async def reading() -> bytes:
-            from concurrent.futures import ThreadPoolExecutor
-
-            settings = DataSettings("v", read_deadline_s=0.0)
-            with ThreadPoolExecutor(2) as threads:
-                source = BlockSource(self.both, settings, BlockMemory(1 << 20), None, threads, LoopClock())
-                return b"".join(await source.read(BlockRef(7, 0, len(PAYLOAD)), start, length, whole=False))
+            with contextlib.closing(Workers("fetch", 2)) as workers:
+                settings, requests = DataSettings("v"), StoreRequests(workers, LoopClock(), at_once=2, timeout_s=0)
+                source = BlockSource(StoreTier(self.both, settings, requests), settings, BlockMemory(1 << 20))
+                return b"".join(await source.read(BlockRef(7, 0, len(PAYLOAD)), start, length))
 
         return asyncio.run(reading())
 
@@ -114,7 +116,7 @@ def test_a_damaged_copy_is_replaced_from_the_source(pair: Pair, start: int, leng
 @pytest.mark.parametrize(("start", "length"), [(0, len(PAYLOAD)), (70_000, 5)])
 def test_another_blocks_object_is_replaced_from_the_source(pair: Pair, start: int, length: int) -> None:
     pair.put(pair.source)
-    pair.target.put(KEY, block.encode(PAYLOAD[::-1], NAMES.block(object_key("v", 8, 0, len(PAYLOAD)))))
+    pair.target.put(KEY, [block.encode(PAYLOAD[::-1], NAMES.block(object_key("v", 8, 0, len(PAYLOAD))))])
     assert pair.read(start, length) == PAYLOAD[start : start + length]
     wait_for(lambda: pair.target.objects == pair.source.objects)
 
@@ -165,7 +167,6 @@ def test_a_mounted_volumes_store_moves_with_its_settings(tmp_path: Path) -> None
         (tmp_path / name).mkdir()
     source, own = f"file://{tmp_path}/source", f"file://{tmp_path}/own"
     store = VolumeStore(VolumeSettings(source))
-    buffer = memoryview(bytearray(1))
     store.put("v/a", [b"1"])
     store.follow(VolumeSettings(source, mirror_store=own))  # the mirror gets a store
     store.put("v/b", [b"2"])
@@ -174,7 +175,7 @@ def test_a_mounted_volumes_store_moves_with_its_settings(tmp_path: Path) -> None
     store.follow(VolumeSettings(own))  # and is promoted
     store.put("v/c", [b"3"])
     assert [info.key for info in store.list("")] == ["v/b", "v/c"]
-    assert (store.url, store.read_nowait("v/c", 0, buffer), bytes(buffer)) == (own, 1, b"3")
+    assert (store.url, store.get("v/c")) == (own, b"3")
     store.follow(VolumeSettings("gopher://x"))
     with pytest.raises(ObjectStoreError, match="cannot be used"):
         store.get("v/c")

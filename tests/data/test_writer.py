@@ -10,12 +10,14 @@ import pytest
 from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump, read
 
+from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
 from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.codec import Codec
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
 from tests.contracts.memory_store import MemoryStore
@@ -46,6 +48,13 @@ class World:
         """Let everything go on that can, but run no job."""
         for _ in range(20):
             await asyncio.sleep(0)
+
+    async def upload(self, count: int) -> None:
+        """Run jobs until the store has so many objects."""
+        await self.settle()
+        while len(self.store.objects) < count:
+            self.threads.step()
+            await self.settle()
 
 
 async def test_small_data_travels_in_the_commit() -> None:
@@ -83,10 +92,7 @@ async def test_full_blocks_are_uploaded_before_any_flush() -> None:
     world = World()
     file = world.file()
     file.write(0, memoryview(bytes(2 * BLOCK + 5)), False)
-    await world.settle()
-    while world.threads.jobs:
-        world.threads.step()
-    await world.settle()
+    await world.upload(2)
     assert sorted(world.store.objects) == ["vol/chunks/0/0/1_0_65536", "vol/chunks/0/0/1_1_65536"]
     assert world.path.stats()["dirty_bytes"] == 5
     assert world.service.commits == []
@@ -99,10 +105,7 @@ async def test_nothing_is_committed_before_its_objects_are_durable() -> None:
     file = world.file()
     file.write(0, memoryview(bytes(3 * BLOCK)), False)
     flush = asyncio.ensure_future(file.flush())
-    await world.settle()
-    world.threads.step()
-    world.threads.step()
-    await world.settle()
+    await world.upload(2)
     assert world.service.commits == []
     assert not flush.done()
     await world.do(flush)
@@ -131,13 +134,13 @@ async def test_a_store_that_is_away_makes_writers_wait_and_then_succeed() -> Non
     file.write(0, memoryview(bytes(BLOCK)), False)
     await world.do(file.flush())
     assert sum(world.clock.slept) > 20
-    assert world.path.stats()["upload_retries"] == 12
+    assert world.path.stats()["store_retries"] == 12
     assert len(world.store.objects) == 1
     assert not file.dirty
 
 
 async def test_a_store_that_stays_away_is_an_error_in_the_end() -> None:
-    world = World(upload_deadline_s=60.0)
+    world = World(store=StoreLimits(timeout_s=60.0))
     file = world.file()
     world.store.fail_puts = [ObjectStoreError("refused", transient=True)] * 1000
     file.write(0, memoryview(b"k" * BLOCK), False)
@@ -202,8 +205,7 @@ async def test_the_buffer_is_bounded_and_writers_wait() -> None:
     writer = asyncio.ensure_future(waiting)
     await world.settle()
     assert not writer.done()
-    world.threads.step()
-    await world.settle()
+    await world.upload(1)
     assert writer.done()
     await world.do(file.flush())
     assert world.path.stats()["dirty_bytes_peak"] == limit + BLOCK
@@ -272,9 +274,7 @@ async def test_what_is_given_up_leaves_no_objects() -> None:
     world = World()
     file = world.file()
     file.write(0, memoryview(bytes(2 * BLOCK + 7)), False)
-    await world.settle()
-    world.threads.step()
-    await world.settle()
+    await world.upload(1)
     await world.do(file.close())
     assert world.store.objects == {}
     assert world.service.commits == []
@@ -401,3 +401,67 @@ async def test_the_largest_file() -> None:
     file = world.file()
     with pytest.raises(FsError, match="EFBIG"):
         file.write(2**57, memoryview(b"x"), False)
+
+
+@pytest.fixture
+def roomy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Small writes move their block to a buffer with room for the trailer. New buffers are full of old data."""
+    monkeypatch.setattr(buffers, "LARGE_BYTES", 1000)
+    monkeypatch.setattr(buffers, "allocate", lambda size: memoryview(bytearray(b"?" * size)))
+
+
+@pytest.mark.usefixtures("roomy")
+async def test_a_block_moves_to_a_roomy_buffer_whose_old_data_never_shows() -> None:
+    world = World()
+    file = world.file()
+    file.write(0, memoryview(b"a" * 2000), False)
+    assert world.path.stats()["dirty_bytes"] == 2000
+    file.write(1000, memoryview(b"b" * (BLOCK // 2)), False)
+    assert world.path.stats()["dirty_bytes"] == BLOCK
+    await world.do(file.truncate(3000))
+    file.write(3000, memoryview(b"c"), False)
+    file.write(5000, memoryview(b"d"), False)
+    expected = b"a" * 1000 + b"b" * 2000 + b"c" + bytes(1999) + b"d"
+    assert await read(file, 0, BLOCK, world.threads) == expected
+    file.refresh(world.service.set_size(INO, 3000))
+    await world.do(file.flush())
+    assert await read(file, 0, BLOCK, world.threads) == expected
+    assert not any(b"??" in data for data in world.store.objects.values())
+    assert world.path.stats()["dirty_bytes"] == 0
+
+
+@pytest.mark.usefixtures("roomy")
+@pytest.mark.parametrize("size", [0, 100, 20_000, BLOCK, BLOCK + 100])
+@pytest.mark.parametrize("end", ["flush", "close"])
+async def test_a_roomy_buffer_leaves_the_budget_however_it_ends(size: int, end: str) -> None:
+    world = World()
+    file = world.file()
+    file.write(0, memoryview(b"x" * (BLOCK + 2000)), False)
+    await world.do(file.truncate(size))
+    if (ending := getattr(file, end)()) is not None:
+        await world.do(ending)
+    await world.do(world.path.close())
+    assert (world.path.transfers.budget.used, world.path.transfers.budget.uploading) == (0, 0)
+
+
+async def test_only_a_few_blocks_exist_twice_while_the_store_is_slow() -> None:
+    """All dirty blocks were encrypted or copied at once, which doubled the buffer."""
+    world = World(buffer_bytes=64 * BLOCK)
+    file = world.file()
+    file.write(0, memoryview(bytes(40 * BLOCK)), False)
+    await world.settle()
+    assert len(world.threads.jobs) == world.settings.requests_max // 2 < 40
+    await world.do(file.flush())
+    assert len(world.store.objects) == 40
+
+
+async def test_each_attempt_uploads_the_same_bytes() -> None:
+    """An earlier one may arrive last, and the digest must still be that of the object."""
+    world = World(codec=Codec(None, lambda _: bytes(32)))
+    sent, put = [], world.store.put
+    world.store.put = lambda key, parts: (sent.append(b"".join(parts)), put(key, parts))
+    world.store.fail_puts = [ObjectStoreError("cut", transient=True)] * 2
+    file = world.file()
+    file.write(0, memoryview(bytes(BLOCK)), False)
+    await world.do(file.flush())
+    assert sent == [*world.store.objects.values()] * 3

@@ -35,7 +35,7 @@ def id_of(payload: bytes) -> BlockId:
 
 
 def stored(payload: bytes, method: Compression = Compression.NONE, key: bytes | None = KEY, **other: object) -> bytes:
-    return b"".join(block.encode(payload, id_of(payload)._replace(**other), method, key))  # type: ignore[arg-type]
+    return bytes(block.encode(payload, id_of(payload)._replace(**other), method, key))  # type: ignore[arg-type]
 
 
 def with_checksums(data: bytes | bytearray, wanted: BlockId) -> bytes:
@@ -47,7 +47,7 @@ def with_checksums(data: bytes | bytearray, wanted: BlockId) -> bytes:
         starts.append(starts[-1] + one)
     struct.pack_into(f"<{count}I", trailer, 0, *(crc32c(body[start:end]) for start, end in pairwise(starts)))
     identity = slice(-block.FOOTER.size - block.IDENTITY.size, -block.FOOTER.size)
-    trailer[identity] = b"".join(block.encode(bytes(wanted.size), wanted))[identity]
+    trailer[identity] = bytes(block.encode(bytes(wanted.size), wanted))[identity]
     trailer[-4:] = crc32c(bytes(trailer[:-4])).to_bytes(4, "little")
     block.check(body + trailer, wanted)  # so only the key can tell
     return body + trailer
@@ -57,14 +57,14 @@ def with_checksums(data: bytes | bytearray, wanted: BlockId) -> bytes:
 @pytest.mark.parametrize("payload", [b"x", TEXT, NOISE, MIXED], ids=["byte", "text", "noise", "mixed"])
 def test_every_range_of_every_kind_can_be_read(method: Compression, key: bytes | None, payload: bytes) -> None:
     codec, wanted = Codec(method, key and (lambda _: key)), id_of(payload)  # type: ignore[arg-type]
-    data = b"".join(codec.encode(bytearray(payload), wanted))
+    data = bytes(codec.encode(bytearray(payload), wanted))
     block.check(data, wanted)
     assert block.is_length(len(data), len(payload), compressed=method is not Compression.NONE)
-    assert b"".join(codec.split(data, wanted)) == payload
+    assert bytes(codec.decode(data, wanted)) == payload
     for first in range(block.segment_count(len(payload))):
         found = codec.read_range(lambda offset, length: data[offset:][:length], wanted, first, 2)
         assert found is not None
-        assert b"".join(found[0]) == payload[first * SEGMENT_BYTES :][: 2 * SEGMENT_BYTES]
+        assert found.payload == payload[first * SEGMENT_BYTES :][: 2 * SEGMENT_BYTES]
 
 
 @pytest.mark.parametrize("method", [Compression.LZ4, Compression.ZSTD])
@@ -78,7 +78,7 @@ def test_the_documented_format_can_be_read_with_the_libraries_alone() -> None:
     data, size = stored(TEXT[:1000], Compression.LZ4), 1000
     footer, identity, wrapped, table = data[-24:], data[-52:-24], data[-92:-52], data[-100:-92]
     crc, length = struct.unpack("<II", table)
-    assert (footer[:12], crc, length) == (b"KEELBLK\n\3\5\x10\0", crc32c(data[:-100]), len(data) - 100)
+    assert (footer[:12], crc, length) == (b"KEELBLK\n\3\5\x10\1", crc32c(data[:-100]), len(data) - 100)
     packed = AESGCM(aes_key_unwrap(KEY, wrapped)).decrypt(bytes(12), data[:length], identity + struct.pack("<IB", size, 5))
     assert lz4.block.decompress(packed, uncompressed_size=size) == TEXT[:size]
 
@@ -97,7 +97,7 @@ def test_any_flipped_bit_and_any_truncation_is_found(method: Compression, key: b
         with pytest.raises(BlockCorrupt):
             block.check(wrong, id_of(payload))
         with pytest.raises(BlockCorrupt):
-            block.split(wrong, id_of(payload), key)
+            block.decode(wrong, id_of(payload), key)
 
 
 def forgeries() -> dict[str, tuple[bytes, str]]:
@@ -121,21 +121,21 @@ def forgeries() -> dict[str, tuple[bytes, str]]:
 def test_a_forgery_with_right_checksums_is_found(name: str) -> None:
     data, why = forgeries()[name]
     with pytest.raises(BlockCorrupt, match=why):
-        block.split(with_checksums(data, id_of(NOISE)), id_of(NOISE), KEY)
+        block.decode(with_checksums(data, id_of(NOISE)), id_of(NOISE), KEY)
 
 
 @pytest.mark.parametrize("method", Compression)
 def test_an_encrypted_block_cannot_be_replaced_by_a_plain_one(method: Compression) -> None:
     codec, plain = Codec(method, lambda _: KEY), stored(TEXT, method, None)
     with pytest.raises(BlockCorrupt, match="not encrypted"):
-        codec.split(plain, id_of(TEXT))
+        codec.decode(plain, id_of(TEXT))
     with pytest.raises(BlockCorrupt, match="not encrypted"):
         codec.read_range(lambda offset, length: plain[offset:][:length], id_of(TEXT), 0, 1)
 
 
 def test_ciphertext_is_never_returned_as_data() -> None:
     with pytest.raises(BlockCorrupt, match="is encrypted"):
-        block.split(stored(TEXT), id_of(TEXT))
+        block.decode(stored(TEXT), id_of(TEXT))
 
 
 def test_decompression_is_bounded() -> None:

@@ -146,23 +146,23 @@ def test_a_rotation_keeps_objects_readable_and_the_old_key_opens_no_new_data(tmp
     file.write_text(OLD.hex())
     running = Keyring(VolumeSettings.parse(json.dumps(first)), KeySource(str(file)), lambda: now_s[0])
     running.unlock()
-    old_object, forged = (b"".join(running.codec.encode(b"data", one)) for one in (before, after))
+    old_object, forged = (bytes(running.codec.encode(b"data", one)) for one in (before, after))
 
     rotated = changed(first, [NEW, OLD], 200)
     codec = keyring_of(rotated, NEW).codec
-    assert codec.split(old_object, before) == [b"data"]
+    assert codec.decode(old_object, before) == b"data"
     with pytest.raises(BlockCorrupt, match="not made with this volume's key"):
-        codec.split(forged, after)
+        codec.decode(forged, after)
 
-    new_object = b"".join(codec.encode(b"more", after))
+    new_object = bytes(codec.encode(b"more", after))
     running.follow(VolumeSettings.parse(json.dumps(rotated)))
-    assert running.codec.split(old_object, before) == [b"data"]
+    assert running.codec.decode(old_object, before) == b"data"
     with pytest.raises(FsError, match="wrong key") as refused:
-        running.codec.split(new_object, after)
+        running.codec.decode(new_object, after)
     assert refused.value.errno == errno.ENOKEY
     file.write_text(NEW.hex())
     now_s[0] += 1
-    assert running.codec.split(new_object, after) == [b"more"]
+    assert running.codec.decode(new_object, after) == b"more"
 
 
 def test_a_server_cannot_make_a_mount_write_plain_data() -> None:
@@ -170,7 +170,7 @@ def test_a_server_cannot_make_a_mount_write_plain_data() -> None:
     keyring, parsed = keyring_of(settings, OLD), VolumeSettings.parse(json.dumps(settings))
     assert parsed.inline_bytes == 0
     keyring.follow(replace(parsed, encryption=None))
-    assert b"data" not in b"".join(keyring.codec.encode(b"data", BlockId("a", 100, 0, 4)))
+    assert b"data" not in bytes(keyring.codec.encode(b"data", BlockId("a", 100, 0, 4)))
     with pytest.raises(FsError, match="older than the volume's encryption"):
         keyring.codec.encode(b"data", BlockId("a", 99, 0, 4))
 

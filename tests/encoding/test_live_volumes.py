@@ -157,7 +157,7 @@ def test_changed_cut_exchanged_and_plain_objects_are_refused(server: Cluster) ->
     paths[1].write_bytes(with_checksums(bytes(16) + paths[1].read_bytes()[16:], ids[1]))
     os.truncate(paths[2], size)
     paths[3].write_bytes(with_checksums(paths[0].read_bytes(), ids[3]))
-    paths[4].write_bytes(b"".join(block.encode(bytes(size), ids[4])))
+    paths[4].write_bytes(bytes(block.encode(bytes(size), ids[4])))
 
     server.mount("attacked", *key, url=url)
     assert (top / "intact").read_bytes() == b"intact".ljust(size)

@@ -98,7 +98,7 @@ def _fill(world: World, scene: Scene) -> None:
 
 def _upload(disk: LocalDir, number: int, data: bytes) -> None:
     for index, key in enumerate(object_keys("vol", number, len(data), BLOCK)):
-        disk.put(key, block.encode(data[index * BLOCK : (index + 1) * BLOCK], ObjectNames("vol").block(key)))
+        disk.put(key, [block.encode(data[index * BLOCK : (index + 1) * BLOCK], ObjectNames("vol").block(key))])
 
 
 class Gone(Exception):

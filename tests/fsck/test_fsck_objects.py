@@ -88,14 +88,14 @@ def test_exchanged_objects_are_found(scene: Scene, others: tuple[str, int]) -> N
 def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_path: Path, forgery: str) -> None:
     paths = [path_of(scene, index) for index in range(3)]
     ids = [ObjectNames("vol").block(str(path.relative_to(scene.objects))) for path in paths]
-    digests = [block.prove([path.read_bytes()], one).digest for path, one in zip(paths, ids, strict=True)]
+    digests = [block.prove(path.read_bytes(), one).digest for path, one in zip(paths, ids, strict=True)]
     with contextlib.closing(Editor(scene)) as editor:
         editor.put(keys.digests(scene.slice["e/x/y/deep"]), bytes([codec.VERSION]) + b"".join(digests))
     assert fsck(scene, FsckOptions(deep=True)).found == []
     if forgery == "a reference":
         paths[1].write_bytes(reference.encode(reference.Reference("bucket", "key", "etag", ""), ids[1]))
     else:
-        paths[1].write_bytes(b"".join(block.encode(bytes(BLOCK), ids[1])))
+        paths[1].write_bytes(bytes(block.encode(bytes(BLOCK), ids[1])))
         shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")  # it repairs nothing
     with mock.patch("keelfs.admin.fsck.references.followed", return_value=()):  # the volume has no such source
         found = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
@@ -128,7 +128,7 @@ def test_a_store_that_fails_now_and_then_is_asked_again() -> None:
             if self.failures:
                 self.failures -= 1
                 raise ObjectStoreError("busy", transient=True)
-            return b"".join(map(bytes, block.encode(b"x", names.block(key))))
+            return bytes(block.encode(b"x", names.block(key)))
 
     names = ObjectNames("v")
     assert objects.why_bad(Shaky(), names, object_key("v", 1, 0, 1)) == ""  # type: ignore[arg-type]

@@ -44,8 +44,8 @@ class Mirror:
     def write(self, number: int, size: int, *, damaged: bool = False) -> None:
         for index in range(-(-size // BLOCK)):
             length = block_size(size, index, BLOCK)
-            payload, trailer = block.encode(bytes([number % 251]) * length, BlockId("u", number, index, length))
-            self.source.put(object_key("v", number, index, length), (b"x" * length if damaged else payload, trailer))
+            data = block.encode(bytes([number % 251]) * length, BlockId("u", number, index, length))
+            self.source.put(object_key("v", number, index, length), (b"x" * length, data[length:]) if damaged else (data,))
         self.used[number] = size
         self.came.append(number)
         self.index += 1

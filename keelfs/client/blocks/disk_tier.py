@@ -55,7 +55,7 @@ class DiskTier:
             await asyncio.wait([self._writing[ref]])
         if fetch.is_whole or self._absent_until_s.get(ref, 0.0) <= self._clock.time():
             key = self._objects.key(*ref)
-            found = await self._cache.run(key, partial(self._load, key, fetch.span, None if fetch.is_warming else fetch.least))
+            found = await self._cache.run(key, partial(self._load, key, fetch.span, _from_pieces(fetch)))
             if found is not None:
                 self.hits += 1
                 return found
@@ -110,7 +110,7 @@ class DiskTier:
 
     # in the disk's threads
 
-    def _load(self, key: str, span: Span, least: Span | None, disk: CacheDisk) -> Found | None:
+    def _load(self, key: str, span: Span, parts: tuple[Span, ...], disk: CacheDisk) -> Found | None:
         block_id = self._objects.block(key)
         try:
             if span != (0, block_id.size):
@@ -120,7 +120,7 @@ class DiskTier:
                 return Found(0, self._codec.decode(data, block_id), is_on_disk=True)
         except BlockCorrupt:
             disk.drop(key)
-        for part in filter(None, (None if span == (0, block_id.size) else span, least)):
+        for part in parts:
             try:
                 if (segments := self._codec.read_range(partial(disk.read_pieces, key), block_id, *part.segments)) is None:
                     break
@@ -128,3 +128,10 @@ class DiskTier:
             except BlockCorrupt:
                 continue  # most likely a hole: these segments were never fetched
         return None
+
+
+def _from_pieces(fetch: Fetch) -> tuple[Span, ...]:
+    """The spans that pieces may answer, longest first. A warm-up needs the whole object, because only that can be pinned."""
+    if fetch.is_warming:
+        return ()
+    return (fetch.span,) if (least := fetch.least) is None else (fetch.span, least)

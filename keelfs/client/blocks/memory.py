@@ -89,14 +89,18 @@ class BlockMemory:
         self._others_bytes += len(run.data)
 
     def _make_room(self) -> None:
-        # Requests that wait for a store that hangs reserve memory without using it. They must not stop cached reads.
-        room = max(self.limit_bytes - self._reserved, self.limit_bytes // 4)
-        while self._others_bytes > self.limit_bytes // 3 and len(self._others) > 1:
+        limit = self.limit_bytes
+        while self._others_bytes > limit // 3 and len(self._others) > 1:
             self._drop(next(iter(self._others)))
-        while self.used > room and len(self._ahead) + len(self._others) > 1:
+        while self.used + self._reserved > limit and len(self._ahead) + len(self._others) > 1:
             # Streams that have ended leave unread runs behind. Those must not displace all others.
-            kind = self._others if self._others_bytes > room // 8 or not self._ahead else self._ahead
-            self._drop(next(iter(kind)))
+            if self._others_bytes > limit // 16:
+                self._drop(next(iter(self._others)))
+            # Requests that wait for a store that hangs reserve memory without using it. They must not stop cached reads.
+            elif self.used > limit // 4:
+                self._drop(next(iter(self._ahead)))
+            else:
+                break
 
     def _drop(self, run: Run) -> None:
         self.used -= len(run.data)

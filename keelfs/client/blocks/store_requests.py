@@ -4,11 +4,14 @@ A request is sent again in two cases:
  - It has failed with a transient error. The pauses grow, and the attempts go on until a deadline.
  - It takes much longer than the recent requests of its size. This hedged request runs beside the first, and the first answer
    counts. A budget limits hedged requests, so that they do not add to the load of a store that is slow for everybody.
+
+The same deadline ends the wait for a request that hangs, and for the requests that queue behind it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
@@ -31,6 +34,7 @@ _PEERS_MIN: Final = 8
 _EARNED: Final = 0.02
 _SAVED_MAX: Final = 8.0
 _WARN_EVERY_S: Final = 30.0
+_FOREVER_S: Final = 1e9  # timers take no infinite delay
 
 _log = get_logger(__name__)
 
@@ -42,10 +46,12 @@ class Hedging:
         self._durations_s: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_PEERS))
         self._saved = _SAVED_MAX
 
-    def late_s(self, size: int) -> float | None:
-        """None if too few requests of about `size` bytes have been answered."""
+    def late_s(self, size: int) -> float:
+        """Infinite if too few requests of about `size` bytes have been answered."""
         peers = self._durations_s[_size_class(size)]
-        return None if len(peers) < _PEERS_MIN else max(_LATE_MIN_S, _LATE_FACTOR * sorted(peers)[len(peers) * 9 // 10 - 1])
+        if len(peers) < _PEERS_MIN:
+            return math.inf
+        return max(_LATE_MIN_S, _LATE_FACTOR * sorted(peers)[len(peers) * 9 // 10 - 1])
 
     def answered(self, size: int, duration_s: float) -> None:
         self._durations_s[_size_class(size)].append(duration_s)
@@ -63,16 +69,20 @@ def _size_class(size: int) -> int:
 
 
 class StoreRequests:
-    """`workers` should have more than `at_once` threads: a request that has lost a race keeps its thread until it ends."""
+    """`workers` should have more than `at_once` threads: a request that has lost a race keeps its thread until it ends.
+
+    With a `timeout_s` of 0, a request gets one attempt, however long that takes."""
 
     def __init__(self, workers: Workers, clock: Clock, *, at_once: int, timeout_s: float, pace: Pace | None = None) -> None:
         self.workers = workers
+        self.at_once = at_once
         self._clock = clock
         self._turns = asyncio.Semaphore(at_once)
         self._policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=timeout_s)
+        self._timeout_s = timeout_s or _FOREVER_S
         self._pace = pace or Pace(0)
         self._hedging = Hedging()
-        self._quiet_until_s = 0.0
+        self._quiet_until_s = self._answered_s = 0.0
         self.retries = self.hedged = 0
 
     async def retried(self, attempt: Callable[[], Awaitable[T]], given_up: Callable[[], bool] = bool) -> T:
@@ -93,16 +103,26 @@ class StoreRequests:
 
     async def send(self, request: Callable[[], T], size: int) -> T:
         """Make one attempt, which moves about `size` bytes. `request` blocks; it may run twice, and outlive this call."""
+        queued_s = self._clock.time()
         async with self._turns:
+            # The time in the queue counts only as far as the store has answered nobody.
+            left_s = self._timeout_s - (self._clock.time() - max(queued_s, self._answered_s))
+            if left_s <= 0:
+                raise self._silence()
             if wait_s := self._pace.reserve(size):
                 await self._clock.sleep(wait_s)
-            began_s, late_s = self._clock.time(), self._hedging.late_s(size)
-            result = await (self.workers.run(request) if late_s is None else self._race(request, size, late_s))
-            self._hedging.answered(size, self._clock.time() - began_s)
+            began_s = self._clock.time()
+            result = await self._race(request, size, left_s)
+            self._answered_s = self._clock.time()
+            self._hedging.answered(size, self._answered_s - began_s)
             return result
 
-    async def _race(self, request: Callable[[], T], size: int, late_s: float) -> T:
-        """The first result, or the last error."""
+    def _silence(self) -> ObjectStoreError:
+        why = f"the object store has not answered for {self._timeout_s:g} s; check it, or raise --store-timeout"
+        return ObjectStoreError(why, transient=True)
+
+    async def _race(self, request: Callable[[], T], size: int, left_s: float) -> T:
+        """The first result within `left_s`, or the last error."""
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         running: list[asyncio.Future[T]] = []
 
@@ -111,10 +131,16 @@ class StoreRequests:
             running[-1].add_done_callback(ended)
 
         def hedge() -> None:
-            if self._hedging.spend():
+            nonlocal timer
+            timer = self._clock.call_later(left_s - late_s, give_up)
+            if not outcome.done() and self._hedging.spend():
                 self.hedged += 1
                 self._pace.reserve(size)  # later requests wait for these bytes
                 start()
+
+        def give_up() -> None:
+            if not outcome.done():
+                outcome.set_exception(self._silence())
 
         def ended(one: asyncio.Future[T]) -> None:
             running.remove(one)
@@ -126,7 +152,8 @@ class StoreRequests:
                 outcome.set_exception(error)
 
         start()
-        timer = self._clock.call_later(late_s, hedge)
+        late_s = self._hedging.late_s(size)
+        timer = self._clock.call_later(min(late_s, left_s), hedge if late_s < left_s else give_up)
         try:
             return await outcome
         finally:

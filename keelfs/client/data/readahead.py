@@ -5,10 +5,13 @@ tolerance. Several programs may read one file at once.
 
 All streams of a process share one amount of memory. A stream fetches only what it has room for, so nothing is dropped before it
 is read. Its window grows only while its reads have to wait. With little room, it fetches parts of blocks.
+
+Threads often divide a file among themselves. So a stream does not fetch ahead beyond the offset at which another one began.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -29,6 +32,7 @@ _IDLE_S: Final = 10.0
 class Stream:
     """A sequential reader. All numbers are offsets in its file, or bytes."""
 
+    began: int
     next: int
     continued: int = 0  # how much it has read after its first request
     planned_at: int = 0  # `next` at the last plan
@@ -44,6 +48,7 @@ class Streams:
 
     def __init__(self) -> None:
         self._by_position: BoundedMap[int, Stream] = BoundedMap(_STREAMS_MAX)
+        self._beginnings: list[int] = []  # of the streams that have continued; sorted
 
     def note(self, offset: int, size: int) -> Stream | None:
         """Record a read. Returns the stream that it belongs to, or None if it looks random."""
@@ -53,6 +58,9 @@ class Streams:
             if stream is not None and abs(offset - stream.next) <= 1 << _TOLERANCE_SHIFT:
                 # A jump within the tolerance may be a coincidence; only an exact continuation counts as sequential.
                 if offset == stream.next:
+                    if not stream.continued:
+                        del self._beginnings[_STREAMS_MAX:]
+                        insort(self._beginnings, stream.began)
                     stream.continued += size
                 if end > stream.next:
                     stream.next = end
@@ -60,8 +68,15 @@ class Streams:
                         del streams[position]
                         streams.put(end >> _TOLERANCE_SHIFT, stream)
                 return stream if stream.continued or not offset else None
-        streams.put(end >> _TOLERANCE_SHIFT, fresh := Stream(end))
+        streams.put(end >> _TOLERANCE_SHIFT, fresh := Stream(offset, end))
         return None if offset else fresh
+
+    def stop_of(self, stream: Stream, size: int) -> int:
+        """Where a stream will probably stop, in a file of `size` bytes. Forgets the beginnings that it has passed."""
+        beginnings = self._beginnings
+        at = bisect_right(beginnings, stream.began)
+        del beginnings[at : bisect_left(beginnings, stream.next)]
+        return min(beginnings[at], size) if at < len(beginnings) else size
 
     def all(self) -> Iterable[Stream]:
         return self._by_position.values()
@@ -78,9 +93,13 @@ class ReadAhead:
         self._active_s: OrderedDict[Stream, float] = OrderedDict()  # when each has last advanced, oldest first
         self._claimed = 0
 
-    def plan(self, stream: Stream, offset: int, *, waits: bool) -> tuple[int, int]:
-        """Start and end of what to fetch now; there may be nothing between them. `offset`: of the stream's last read. `waits`:
-        that read cannot be answered at once. The caller rounds the end up to `stream.unit`."""
+    def plan(self, stream: Stream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
+        """Start and end of what to fetch now; there may be nothing between them. `offset`: of the stream's last read.
+        `waits`: that read cannot be answered at once. `stop`: see Streams.stop_of. The caller rounds up to `stream.unit`."""
+        if stream.next >= stop:  # also the only read of a small file
+            self.end((stream,))
+            stream.unit = stream.unit or self._block_bytes
+            return stop, stop
         self._renew(stream)
         room = self._room()
         share = min(room // len(self._active_s), room - self._claimed + stream.claim)
@@ -89,10 +108,10 @@ class ReadAhead:
         window = max(2 * stream.window if waits else stream.window, unit)
         window = min(window, max(share - unit, unit), max(self._window_max, unit))
         # The stream gives memory back only as it reads on.
-        claim = max(window + unit, stream.claim - (stream.next - stream.planned_at))
+        claim = min(max(window + unit, stream.claim - (stream.next - stream.planned_at)), stop - offset)
         self._claimed += claim - stream.claim
         start = max(stream.fetched_to, offset) if stream.fetched_to else offset - offset % unit
-        end = stream.next + min(window, _TRUST * stream.continued)
+        end = min(stream.next + min(window, _TRUST * stream.continued), stop)
         stream.unit, stream.window, stream.claim = unit, window, claim
         stream.planned_at, stream.fetched_to = stream.next, max(end, stream.fetched_to)
         stream.plan_at = stream.next + min(unit, _TRUST * stream.continued)
@@ -102,7 +121,7 @@ class ReadAhead:
         for stream in streams:
             if self._active_s.pop(stream, None) is not None:
                 self._claimed -= stream.claim
-                stream.claim = stream.window = 0
+                stream.claim = 0
 
     def _renew(self, stream: Stream) -> None:
         now_s = self._active_s[stream] = self._clock()

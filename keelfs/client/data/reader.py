@@ -242,8 +242,8 @@ class Reader:
                     parts.append(bytes(view[start : start + amount]))
 
     def _prefetch(self, stream: Stream, offset: int, *, waits: bool) -> None:
-        start, end = self._ahead.plan(stream, offset, waits=waits)
-        for chunk, pos, length in chunk_ranges(start, max(min(end, self._sizes()[1]) - start, 0)):
+        start, end = self._ahead.plan(stream, offset, self._streams.stop_of(stream, self._sizes()[1]), waits=waits)
+        for chunk, pos, length in chunk_ranges(start, max(end - start, 0)):
             known = self._maps.get(chunk)
             if known is None:
                 stream.fetched_to = chunk * CHUNK_BYTES + pos

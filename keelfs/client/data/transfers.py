@@ -68,7 +68,7 @@ class Transfers:
         self._disk = None if cache is None else DiskTier(cache, tier, settings, memory, clock, missed)
         self.source = BlockSource(self._disk or tier, settings, memory, self.fetches, has_disk=cache is not None)
         self.uploader, self.pack_uploader = (
-            Uploader(store, settings, requests(name, at_once, up), urls, self.uploads, self._stored)
+            Uploader(store, settings, requests(name, at_once, up), memory, urls, self.uploads, self._stored)
             # Other mounts may wait for the packs of small files, so these must not queue behind large files.
             for name, at_once in (("upload", settings.requests_max // 2), ("pack", _PACKS_AT_ONCE))
         )
@@ -78,7 +78,7 @@ class Transfers:
         tier = StoreTier(store, settings, requests("compact", 1, down), urls)
         tier = tier if cache is None else DiskTier(cache, tier, settings, own_memory, clock)
         self.compaction_source = BlockSource(tier, settings, own_memory)
-        self.compaction_uploader = Uploader(store, settings, requests("compact", 1, up), urls)
+        self.compaction_uploader = Uploader(store, settings, requests("compact", 1, up), own_memory, urls)
 
     async def close(self) -> None:
         await self.uploader.settle()

@@ -7,6 +7,7 @@ and close(2) return.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -16,7 +17,7 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
@@ -49,6 +50,7 @@ class Uploader:
         store: ObjectStore,
         settings: DataSettings,
         requests: StoreRequests,
+        memory: BlockMemory,
         urls: UrlSource | None = None,
         waits: Waits | None = None,
         stored: Callable[[BlockRef, Encoded], Awaitable[None]] | None = None,
@@ -56,6 +58,8 @@ class Uploader:
         self._store = store
         self._settings = settings
         self._requests = requests
+        self._memory = memory
+        self._objects = asyncio.Semaphore(requests.at_once)  # see `_upload`
         self._urls = urls
         self._waits = waits or Waits()
         self._stored = stored
@@ -70,9 +74,7 @@ class Uploader:
         ref, wait = BlockRef(slice_id, number, len(payload)), self._waits.begin()
         key = object_key(self._settings.volume, *ref)
         try:
-            # Once for all attempts: an earlier one may still arrive, and must not replace the object by other bytes.
-            encoded = await self._requests.workers.run(self._encode, ref, payload, room)
-            encoded = await self._requests.retried(partial(self._attempt, key, ref, payload, encoded), given_up)
+            encoded = await self._upload(key, ref, payload, room, given_up)
             self.uploaded_bytes += len(payload)
             if self._stored is not None:
                 await self._stored(ref, encoded)
@@ -98,6 +100,26 @@ class Uploader:
     async def settle(self) -> None:
         """Wait for all background tasks."""
         await self._background.wait()
+
+    async def _upload(
+        self, key: str, ref: BlockRef, payload: Buffer, room: memoryview | None, given_up: Callable[[], bool]
+    ) -> Encoded:
+        """Encodes once for all attempts: an earlier one may still arrive, and must not replace the object by other bytes. The
+        object may be a second copy of the data, so only a few exist at a time. The wait for that counts toward the deadline."""
+        encoded: Encoded | None = None
+
+        async def attempt() -> Encoded:
+            nonlocal encoded
+            if encoded is None:
+                await held.enter_async_context(self._objects)
+                encoded = await self._requests.workers.run(self._encode, ref, payload, room)
+                if room is None or memoryview(encoded.data).obj is not room.obj:
+                    self._memory.reserve(len(encoded.data))
+                    held.callback(self._memory.reserve, -len(encoded.data))
+            return await self._attempt(key, ref, payload, encoded)
+
+        async with contextlib.AsyncExitStack() as held:
+            return await self._requests.retried(attempt, given_up)
 
     async def _attempt(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
         """Returns the object that the store has. Raises ObjectStoreError."""

@@ -1,0 +1,97 @@
+"""The disk cache as a tier: what it keeps, and that neither damage nor holes reach a reader."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from local_slices import INO, LocalSlices
+
+from keelfs.base.tasks import result_of
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.objects.codec import Codec
+from keelfs.objects.compression import Compression
+from keelfs.protos import meta_pb2 as pb
+from tests.contracts.memory_store import MemoryStore
+
+BLOCK = 16 * SEGMENT_BYTES
+CONTENT = b"".join(b"%15d\n" % number for number in range(2 * BLOCK // 16))
+every_codec = pytest.mark.parametrize(
+    "codec", [Codec(), Codec(Compression.LZ4, lambda _: bytes(32))], ids=["plain", "compressed and encrypted"]
+)
+
+
+class Disk:
+    """Each call is a new process on the same cache."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.store, self.service = MemoryStore(), LocalSlices()
+        self.settings = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
+        self.cache = BlockCache(directory, "x", 1 << 30, reserve_bytes=0)
+
+    async def write(self, data: bytes, codec: Codec | None = None) -> None:
+        self.settings = dataclasses.replace(self.settings, codec=codec or Codec())
+        path = StoreDataPath(self.store, self.service, self.settings, cache=self.cache)
+        path.file(self.service.attr()).write(0, memoryview(data), False)
+        assert not await path.close()
+
+    async def fetches(self, offset: int, size: int, ino: int = INO, base: int = 0) -> bool:
+        """Whether a read needs the store. The file has CONTENT from `base` on."""
+        path, gets = StoreDataPath(self.store, self.service, self.settings, cache=self.cache), len(self.store.gets)
+        parts = await result_of(path.file(self.service.attr(ino)).read(offset, size))
+        await path.close()
+        assert b"".join(parts) == CONTENT[base + offset :][:size]
+        return len(self.store.gets) > gets
+
+    def damage(self) -> None:
+        """The start of each first block's data."""
+        for path in self.directory.rglob("*_0_*"):
+            path.write_bytes(path.read_bytes().replace(b"  5000\n", b"  5001\n"))
+
+
+@pytest.fixture
+async def disk(tmp_path: Path) -> AsyncIterator[Disk]:
+    made = Disk(tmp_path)
+    yield made
+    made.cache.close()
+
+
+@pytest.mark.parametrize(("offset", "size"), [(0, len(CONTENT)), (80_000, 100)], ids=["whole", "piece"])
+async def test_the_disk_cache_serves_and_repairs(disk: Disk, offset: int, size: int) -> None:
+    await disk.write(CONTENT)
+    assert [await disk.fetches(offset, size) for _ in range(2)] == [True, False]
+    disk.damage()
+    assert [await disk.fetches(offset, size) for _ in range(2)] == [True, False]
+
+
+async def test_of_written_data_only_short_blocks_are_cached(disk: Disk) -> None:
+    await disk.write(CONTENT[: BLOCK + 9000])
+    assert not await disk.fetches(BLOCK, 9000)
+    assert await disk.fetches(1, 9000)
+
+
+@every_codec
+async def test_the_files_of_a_pack_are_kept_one_by_one(disk: Disk, codec: Codec) -> None:
+    """The file of the pieces has holes, which must not pass for data."""
+    await disk.write(CONTENT[:BLOCK], codec)
+    bases = {INO + 1: 100_000, INO + 2: 500_000, INO + 3: 900_000}
+    for ino, base in bases.items():
+        await disk.service.meta.change(pb.Request(copy_range=pb.CopyRange(ino=INO, offset=base, ino2=ino, length=50_000)))
+    for is_first in (True, False):
+        assert [await disk.fetches(0, 50_000, ino, base) for ino, base in bases.items()] == [is_first] * 3
+    assert all(length is not None for _, _, length in disk.store.gets)
+
+
+@every_codec
+async def test_a_block_that_came_in_pieces_is_not_fetched_again_whole(disk: Disk, codec: Codec) -> None:
+    """With many streams a mount fetches parts of blocks. The next epoch may have fewer streams."""
+    await disk.write(CONTENT[:BLOCK], codec)
+    for quarter in range(4):
+        assert await disk.fetches(quarter * BLOCK // 4 + 1, BLOCK // 4 - 1)
+    assert not await disk.fetches(0, BLOCK)

@@ -1,0 +1,27 @@
+"""An event loop whose time jumps to the next timer. Tests of policies run on it at once, and the same way each time."""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+class _Selector(selectors.SelectSelector):
+    now_s = 0.0
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        assert timeout is not None, "all tasks wait, and no timer is left"
+        self.now_s += timeout
+        return []
+
+
+def simulate(work: Coroutine[Any, Any, T]) -> T:
+    selector = _Selector()
+    loop = asyncio.SelectorEventLoop(selector)
+    loop.time = lambda: selector.now_s
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(work)
