@@ -16,6 +16,10 @@ from unittest import mock
 import pytest
 from hypothesis import HealthCheck, settings
 
+# gRPC's fork handlers start threads in every child while any channel or server is alive, even one that an earlier test left as
+# garbage. A child with threads cannot enter a new user namespace. gRPC reads this when the imports below load it.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 from tests import groups
 from tests.cluster import DURABILITY, Cluster
 from tests.zygote import zygote
@@ -82,13 +86,11 @@ def _own_logging() -> Iterator[None]:
 
 
 def pytest_configure() -> None:
-    """Start gRPC without its fork handlers. They start threads in every child, and a child with threads cannot enter a new
-    namespace. gRPC reads the variable once, so the programs that the tests start keep the default."""
-    with mock.patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0"):
-        import keelfs.metaserver  # noqa: F401, I001  # it sets gRPC's other variable
-        import grpc
+    """The programs that the tests start keep gRPC's fork handlers. Its core reads the variable at the first use."""
+    import grpc
 
-        grpc.insecure_channel("127.0.0.1:1").close()
+    grpc.insecure_channel("127.0.0.1:1").close()
+    del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
 
 
 def _path_of(item: pytest.Item) -> str:

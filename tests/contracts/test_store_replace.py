@@ -25,6 +25,7 @@ from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.forks import Fork
 
 NEW_DIGEST = b"n" * 16
 NEW_INDEX = 900
@@ -206,20 +207,9 @@ def bring_stepwise(directory: Path, kill_at: int, when: str) -> list[str]:
 
 def in_child(body: Callable[[], list[str]]) -> list[str] | None:
     """What `body` returns in a process of its own; None when that was killed. A fork: no store is open here, no thread runs."""
-    reading, writing = os.pipe()
-    child = os.fork()
-    if not child:
-        try:
-            os.write(writing, " ".join(body()).encode())
-            os._exit(0)
-        finally:
-            os._exit(1)
-    os.close(writing)
-    with os.fdopen(reading) as answer:
-        text = answer.read()
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    code, steps = Fork(body).wait()
     assert code in (0, -signal.SIGKILL)
-    return text.split() if code == 0 else None
+    return steps
 
 
 def test_killed_at_any_step_the_old_state_is_there_or_the_new(old: LayeredStore, tmp_path: Path) -> None:

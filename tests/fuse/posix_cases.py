@@ -10,15 +10,14 @@ What a file system may choose is left out: inode numbers, sizes of directories, 
 from __future__ import annotations
 
 import errno
-import json
 import os
 import stat
-import traceback
-import warnings
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
+from tests.forks import Fork
 from tests.waiting import wait_for
 
 
@@ -153,37 +152,9 @@ def _called(jobs: Sequence[Job]) -> list[dict[str, str]]:
     return results
 
 
-class _Child:
-    """A forked process that does one thing; its id, and where it tells what it found."""
-
-    def __init__(self, work: Callable[[Sequence[Job]], Any], jobs: Sequence[Job]) -> None:
-        self.read_end, write_end = os.pipe()
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # fork beside threads: the child runs nothing of theirs
-            self.pid = os.fork()
-        if not self.pid:
-            status = 1
-            try:
-                found = work(jobs)
-                with os.fdopen(write_end, "w") as pipe:
-                    json.dump(found, pipe)
-                status = 0
-            except BaseException:
-                traceback.print_exc()
-            finally:
-                os._exit(status)
-        os.close(write_end)
-
-    def result(self) -> Any:
-        with os.fdopen(self.read_end) as pipe:
-            said = pipe.read()
-        assert os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]) == 0, "a child that makes or calls broke; it said why"
-        return json.loads(said)
-
-
 def _in_children(work: Callable[[Sequence[Job]], Any], parts: Sequence[Sequence[Job]]) -> list[Any]:
     """Side by side, since a change that is waited for leaves the machine free."""
-    children = [_Child(work, jobs) for jobs in parts]
+    children = [Fork(partial(work, jobs)) for jobs in parts]
     return [child.result() for child in children]
 
 

@@ -7,9 +7,7 @@ uses them, and so an ordinary user could make root's files immutable.
 from __future__ import annotations
 
 import ctypes
-import errno
 import fcntl
-import json
 import os
 import stat
 import struct
@@ -22,8 +20,9 @@ from typing import Any, Final
 import pytest
 
 from tests.cluster import Cluster
+from tests.forks import Fork
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set_flags
-from tests.fuse.users import BOB, as_user
+from tests.fuse.users import BOB, as_user, outcome
 
 SETFLAGS: Final = {"64-bit": 0x40086602, "32-bit": 0x40046602}
 NEW_USER: Final = 0x10000000
@@ -39,20 +38,7 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), int(sys.argv[2]), struct.pack("<Q
 
 def forked(act: Callable[[], Any]) -> Any:
     """What `act` gives in a child, or its errno's name. In a new process namespace the child is the first that is in it."""
-    read_end, write_end = os.pipe()
-    child = os.fork()
-    if not child:
-        try:
-            answer = act()
-        except OSError as refused:
-            answer = errno.errorcode[refused.errno or errno.EIO]
-        os.write(write_end, json.dumps(answer).encode())
-        os._exit(0)
-    os.close(write_end)
-    with os.fdopen(read_end, "rb") as pipe:
-        answer = json.loads(pipe.read())
-    os.waitpid(child, 0)
-    return answer
+    return Fork(lambda: outcome(act)).result()
 
 
 def apart(namespaces: int, act: Callable[[], Any]) -> Callable[[], Any]:

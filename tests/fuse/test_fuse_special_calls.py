@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster
+from tests.fuse.users import User, as_user
 from tests.kernel_caches import forget_inodes
 from tests.waiting import wait_for
 
@@ -142,20 +143,6 @@ def test_sizes_of_attributes(cluster: Cluster, here: Path) -> None:
     assert outcomes[0] == outcomes[1]
 
 
-def as_user(action: Callable[[], bool]) -> bool:
-    child = os.fork()
-    if child == 0:
-        held = False
-        try:
-            os.setgroups([])
-            os.setresgid(1000, 1000, 1000)
-            os.setresuid(1000, 1000, 1000)
-            held = action()
-        finally:
-            os._exit(0 if held else 1)
-    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-
-
 def test_trusted_attributes_are_named_to_root_only(here: Path) -> None:
     here.chmod(0o755)
     file = here / "f"
@@ -163,7 +150,7 @@ def test_trusted_attributes_are_named_to_root_only(here: Path) -> None:
     os.setxattr(file, "trusted.secret", b"1")
     os.setxattr(file, "user.shown", b"1")
     assert sorted(os.listxattr(file)) == ["trusted.secret", "user.shown"]
-    assert as_user(lambda: os.listxattr(file) == ["user.shown"])
+    assert as_user(User(1000, 1000), lambda: os.listxattr(file)) == ["user.shown"]
 
 
 def test_numbers_stay_when_the_kernel_has_forgotten(cluster: Cluster, here: Path) -> None:

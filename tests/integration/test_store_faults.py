@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster, keelfs
+from tests.forks import Fork
 from tests.integration.object_servers import CREDENTIALS, Bucket, Folder, Store
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import wait_for
@@ -229,12 +230,13 @@ def test_unmounting_waits_until_a_store_that_was_away_has_everything(home: Path,
     """Data that nobody has fsynced either: the process that wrote it is gone, the file was never closed in order."""
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
         proxy.off()
-        pid = os.fork()
-        if pid == 0:
+
+        def write_and_die() -> None:
             fd = os.open(cluster.mountpoint / "f", os.O_CREAT | os.O_WRONLY)
             os.write(fd, noise(BLOCK + 5))
             os.kill(os.getpid(), 9)
-        os.waitpid(pid, 0)
+
+        assert Fork(write_and_die).wait() == (-9, None)
         finished: list[int] = []
         umount = threading.Thread(target=lambda: finished.append(keelfs("umount", cluster.mountpoint).returncode))
         umount.start()

@@ -17,6 +17,7 @@ import pytest
 from keelfs.admin.node.free_ports import free_port_pair
 from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster, keelfs
+from tests.forks import Fork
 from tests.waiting import DEADLINE_S, wait_for
 
 
@@ -133,13 +134,14 @@ def test_a_server_in_the_background_is_ready_when_the_command_returns(home: Path
 def test_umount_stores_data_that_was_not_fsynced(cluster: Cluster) -> None:
     path = cluster.mount("late")
     data = random.Random(2).randbytes(40_000_000)
-    # A process that is killed never closes its file in order.
-    pid = os.fork()
-    if pid == 0:
+
+    def write_and_die() -> None:
+        """A process that is killed never closes its file in order."""
         fd = os.open(path / "f", os.O_CREAT | os.O_WRONLY)
         os.write(fd, data)
         os.kill(os.getpid(), signal.SIGKILL)
-    os.waitpid(pid, 0)
+
+    assert Fork(write_and_die).wait() == (-signal.SIGKILL, None)
     cluster.unmount("late")
     assert (cluster.mountpoint / "f").read_bytes() == data
 
