@@ -13,10 +13,13 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+
+from tests.zygote import zygote
 
 ROOT = Path(__file__).resolve().parent.parent
 _BLOCK = re.compile(r"^```sh run( s3)?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -24,6 +27,12 @@ _EXPECTED = "# -> "
 _MARK = "######## "
 _TIMEOUT_S = 240
 _S3_PORT = 9000
+#: Here each command loads the installed program. Elsewhere the zygote forks it, which saves half a second each time.
+_UNFORKED = (
+    "README.md",
+    "docs/guides/mount-at-boot.md",  # links to the installed program
+    "docs/concepts/takeover.md",  # finds a process by its command line
+)
 
 #: A machine to itself. What is left running at its end is killed with it.
 _MACHINE = ("unshare", "--net", "--mount", "--propagation", "private", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -113,7 +122,8 @@ def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
     (tmp_path / "home").mkdir()
     (tmp_path / "work").mkdir()
     (tmp_path / "work/packaging").symlink_to(ROOT / "packaging")
-    done = subprocess.run(
+    run = partial(subprocess.run, text=True, check=False) if name in _UNFORKED else zygote().run_script
+    done = run(
         [*_MACHINE, "bash", "-e", "-o", "pipefail", "-c", script_of(blocks)],
         cwd=tmp_path / "work",
         env={
@@ -126,9 +136,7 @@ def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        text=True,
         timeout=_TIMEOUT_S,
-        check=False,
     )
     outputs = dict(part.partition("\n")[::2] for part in done.stdout.split(_MARK)[1:])
     assert done.returncode == 0, f"{list(outputs)[-1:] or 'the preparation'} failed:\n{done.stdout}"

@@ -10,13 +10,15 @@ milliseconds, and the tests start thousands of processes.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import gc
 import importlib
-import json
+import marshal
 import os
 import pkgutil
 import select
+import shlex
 import signal
 import socket
 import struct
@@ -26,12 +28,15 @@ import tempfile
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from types import SimpleNamespace
+from typing import IO, Any, Final, NoReturn
 
-from jepsen.network import enter
+from tests import zygote_command
+from tests.zygote_command import OWN_NAMESPACES, SOCKET, send
 
 COMMAND_S: Final = 600.0
 _REQUEST_BYTES: Final = 128 << 10
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
 _ON_DEMAND: Final = (
@@ -74,6 +79,12 @@ class Child:
             with contextlib.suppress(ProcessLookupError):  # it has just ended
                 os.kill(self.pid, number)
 
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
 
 class Zygote:
     """The test's end; any thread may use it."""
@@ -88,18 +99,24 @@ class Zygote:
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
+        self._programs = tempfile.TemporaryDirectory(dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp"))
+        command = Path(self._programs.name, "keelfs")
+        command.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-IS", zygote_command.__file__])} "$@"\n')
+        command.chmod(0o755)
+
+    def run_script(self, command: Sequence[str], env: Mapping[str, str], **options: Any) -> subprocess.CompletedProcess[str]:
+        """subprocess.run for a shell whose `keelfs` commands are forked too. It needs root."""
+        fd = self._socket.fileno()
+        env = {**env, "PATH": f"{self._programs.name}:{env['PATH']}", SOCKET: str(fd)}
+        return subprocess.run(command, env=env, pass_fds=[fd], text=True, check=False, **options)
 
     def start(
         self, arguments: Sequence[str], env: Mapping[str, str], network: str, streams: Sequence[int], *more: int
     ) -> Child:
         """`keelfs ARGUMENTS` in a session of its own. `network`: the file of a network namespace, "" for this one. `streams`:
         standard input, output and error; `more`: other descriptors that it has under the same numbers."""
-        reports, theirs = os.pipe()
-        request = {"arguments": arguments, "env": dict(env), "directory": os.getcwd(), "network": network, "more": more}
-        try:
-            socket.send_fds(self._socket, [json.dumps(request).encode()], [theirs, *streams, *more])
-        finally:
-            os.close(theirs)
+        namespaces = (network,) if network else ()
+        reports = send(self._socket.fileno(), namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env))
         return Child(arguments, reports)
 
     def run(
@@ -120,6 +137,7 @@ class Zygote:
     def close(self) -> None:
         self._socket.close()
         self._helper.wait()
+        self._programs.cleanup()
 
 
 @functools.cache
@@ -142,12 +160,12 @@ def serve(requests: socket.socket) -> None:
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # attendants leave no zombies
     while True:
-        request, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 8)
+        request, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 32)
         if not request:
             return
         if os.fork() == 0:
             requests.close()
-            attend(json.loads(request), *fds)
+            attend(marshal.loads(request), *fds)
         for fd in fds:
             os.close(fd)
 
@@ -155,14 +173,20 @@ def serve(requests: socket.socket) -> None:
 def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
     """Start the command, report its number, wait for its end, report its exit code."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    namespaces, fds = fds[: request["namespaces"]], fds[request["namespaces"] :]
+    for namespace in namespaces:
+        if _LIBC.setns(namespace, 0):  # one of processes takes effect in the child
+            raise OSError(ctypes.get_errno(), "setns")
+        os.close(namespace)
     pid = os.fork()
     if pid == 0:
+        os.setsid()
+        os.write(reports, _NUMBER.pack(os.getpid()))  # the number that it has in its own namespace
         os.close(reports)
         become(request, *fds)
         run_main()
     for fd in (0, 1, 2, *fds):
         os.close(fd)
-    os.write(reports, _NUMBER.pack(pid))
     _, status = os.waitpid(pid, 0)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # the test may have ended
     os.write(reports, _NUMBER.pack(os.waitstatus_to_exitcode(status)))
@@ -171,10 +195,8 @@ def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
 
 def become(request: dict[str, Any], *fds: int) -> None:
     """Make this process look like one that was started with the request."""
-    os.setsid()
-    if request["network"]:
-        with open(request["network"], "rb") as file:
-            enter(file.fileno())
+    if "umask" in request:
+        os.umask(request["umask"])
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["env"])
@@ -187,6 +209,22 @@ def become(request: dict[str, Any], *fds: int) -> None:
     for fd, number in zip(kept, wanted, strict=True):
         os.dup2(fd, number, inheritable=number <= 2)
         os.close(fd)
+    if "PYTHONUNBUFFERED" not in os.environ:  # the helper may have had it, which would hide a missing flush
+        sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
+    if SOCKET in os.environ:
+        fork_background_commands(request["umask"])
+
+
+def fork_background_commands(umask: int) -> None:
+    """In a command of a script: what `-d` and `keelfs up` start comes from the zygote too. tests/keelfs runs the real thing."""
+
+    def start(command: list[str], *, stdout: IO[bytes], pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
+        arguments, requests = command[command.index("keelfs") + 1 :], int(os.environ[SOCKET])
+        with open(os.devnull, "rb") as nothing:
+            streams, more = [nothing.fileno(), stdout.fileno(), stdout.fileno()], [requests, *pass_fds]
+            return Child(arguments, send(requests, OWN_NAMESPACES, streams, more, arguments=arguments, env=env, umask=umask))
+
+    vars(sys.modules["keelfs.base.background"])["subprocess"] = SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL)
 
 
 def run_main() -> NoReturn:

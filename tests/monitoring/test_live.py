@@ -33,6 +33,7 @@ from tests.monitoring.prometheus import Prometheus, fetch, promtool
 from tests.monitoring.rule_cases import promtool_test
 from tests.monitoring.shipped import BOARD, QUERIES, ROOT, RUNBOOK, commands
 from tests.waiting import wait_for
+from tests.zygote import zygote
 
 pytestmark = pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
 
@@ -77,7 +78,7 @@ class Site:
         env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
         script = ["bash", "-eu", "-o", "pipefail", "-c", commands(page, heading)]
         home = self.cluster.home
-        return subprocess.run(script, cwd=home, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        return zygote().run_script(script, env, cwd=home, stdin=subprocess.DEVNULL, capture_output=True)
 
     def do(self, page: str, heading: str, node: str = "n1", **more: object) -> str:
         """They must succeed; what they print."""
