@@ -16,13 +16,16 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
 
 setup: $(VENV)/.runtime        ## a ready .venv with the keelfs command
 setup-dev: $(VENV)/.dev        ## the same, and what the tests need
+
+setup-images:
+	PYTHON="$(PYTHON)" .ci/setup images
 
 $(VENV)/.runtime: requirements.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup runtime
@@ -55,9 +58,11 @@ check: setup-dev ## before each commit: lint and the fast tests, in two minutes;
 test-fast: setup-dev
 	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(addprefix tests/,$(FAST)) $(SLOW:%=--ignore-glob='tests/%')
 
-test: setup-dev  ## everything that must pass; about 20 minutes on 2 cores
-	$(MAKE) -j2 -O lint compile-tests docs
-	.ci/test
+# Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests.
+test: setup-dev  ## everything that must pass; under 15 minutes on 2 cores
+	@mkdir -p build
+	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
+	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; cat build/lint.log; exit $$((tests ? tests : lint))
 
 # Otherwise all workers compile the tests at the same time.
 compile-tests: setup-dev
@@ -76,15 +81,15 @@ test-sync: setup-dev ## the tests with real mounts again, in volumes without exc
 dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 	$(BIN)/python -m build --no-isolation
 
-soak: setup-dev  ## long runs: more rounds, more steps, radosgw
+soak: setup-dev setup-images ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak
 
-image:           ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
+image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
 	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)
 	mkdir -p dist
 	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
 
-kubernetes: setup-dev ## all tests on a real Kubernetes, which they start; needs root and micromamba
+kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
 	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
 
 ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr, datasets and PyTorch, which get their own venv; needs root
@@ -130,7 +135,6 @@ protos-check: setup-dev ## the checked-in protobuf code is what the .proto files
 	.ci/protos-check
 
 lock: setup-dev  ## pin the dependencies anew
-	$(BIN)/python -m pip install -q uv
 	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock
 	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes -c requirements-dev.lock -o requirements-image.lock

@@ -34,11 +34,22 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     return report
 
 
+def _require(*more: str) -> None:
+    """Skips the test if this machine lacks something. Under `make kubernetes` it fails instead."""
+    if lacking := programs.why_not(*more):
+        (pytest.fail if os.environ.get("KEELFS_TEST_KUBERNETES") == "required" else pytest.skip)(f"Kubernetes needs {lacking}")
+
+
+@pytest.fixture(scope="session")
+def tools() -> None:
+    """This machine can run the programs of a cluster."""
+    _require()
+
+
 @pytest.fixture(scope="session")
 def machine() -> None:
-    """Skips the test if this machine cannot run a cluster. Under `make kubernetes` it fails instead."""
-    if lacking := programs.why_not():
-        (pytest.fail if os.environ.get("KEELFS_TEST_KUBERNETES") == "required" else pytest.skip)(f"Kubernetes needs {lacking}")
+    """It can also build the images."""
+    _require("buildah", "mmdebstrap")
 
 
 @pytest.fixture(scope="package")

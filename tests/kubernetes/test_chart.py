@@ -13,7 +13,7 @@ from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, mani
 from tests.kubernetes.harness.containers import KEELFS
 from tests.kubernetes.harness.site import ROOT
 
-pytestmark = pytest.mark.usefixtures("machine")
+pytestmark = pytest.mark.usefixtures("tools")
 
 
 def objects(*settings: str) -> dict[tuple[str, str], dict[str, Any]]:

@@ -23,7 +23,7 @@ with running() as cluster:
 """
 
 
-@pytest.mark.usefixtures("machine")
+@pytest.mark.usefixtures("tools")
 def test_a_cluster_holds_no_copy_of_another_tests_mount(home: Path) -> None:
     linux.mount("tmpfs", home, "tmpfs")
     try:

@@ -22,13 +22,13 @@ PREFIX: Final = CACHE / f"programs-{hashlib.sha256(repr((_CONDA, _DEBIAN)).encod
 PATH: Final = f"{PREFIX}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-def why_not() -> str:
-    """What this machine lacks to run a cluster; empty if it has everything."""
+def why_not(*more: str) -> str:
+    """What this machine lacks of a cluster's needs and of these programs; empty if it has everything."""
     if os.geteuid() != 0:
         return "root"
     if not os.path.exists("/dev/fuse"):
         return "/dev/fuse"
-    needed = ("micromamba", "apt-get", "buildah", "mmdebstrap", "ip", "iptables", "nsenter", "fio", "git", "setfacl")
+    needed = ("micromamba", "apt-get", "ip", "iptables", "nsenter", "fio", "git", "setfacl", *more)
     return ", ".join(name for name in needed if not shutil.which(name))
 
 
