@@ -4,6 +4,7 @@ one at a time. The product's store has its own contract suite.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 
 from keelfs.core import machine, reads
@@ -18,15 +19,21 @@ class DictTxn:
 
     def __init__(self) -> None:
         self.data: dict[bytes, bytes] = {}
+        self._known: list[bytes] = []  # the keys at the last scan, as the dict orders them
+        self._sorted: list[bytes] = []
 
     def get(self, key: bytes, /) -> bytes | None:
         return self.data.get(key)
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         assert prefix
-        return iter(
-            [(key, self.data[key]) for key in sorted([key for key in self.data if key.startswith(prefix) and key > after])]
-        )
+        # A check of the invariants scans hundreds of prefixes. Tests also change `data` directly, so compare the keys.
+        if (known := list(self.data)) != self._known:
+            self._known, self._sorted = known, sorted(known)
+        start = end = bisect_left(self._sorted, max(prefix, after + b"\0"))
+        while end < len(known) and self._sorted[end].startswith(prefix):
+            end += 1
+        return iter([(key, self.data[key]) for key in self._sorted[start:end]])
 
     def put(self, key: bytes, value: bytes, /) -> None:
         assert 0 < len(key) <= 511
