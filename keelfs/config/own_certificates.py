@@ -6,8 +6,8 @@ names the client certificate, so that the user's commands connect without config
 
     ~/.config/keelfs/servers/127.0.0.1:7420    {"tls_ca": ..., "tls_cert": ..., "tls_key": ...}
 
-Notes contain file names and no secrets. Writing a note removes those whose files are gone. A lock serializes servers that start
-at the same time.
+Notes contain file names and no secrets. Writing a note checks some others, and removes those whose files are gone. A lock
+serializes servers that start at the same time.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import contextlib
 import fcntl
 import json
 import os
+import random
 import re
 import time
 from dataclasses import asdict, dataclass
@@ -35,6 +36,8 @@ SINGLE_NODE: Final = "server"
 CLIENT: Final = "admin"
 _HOSTS: Final = ("127.0.0.1", "localhost", "::1")
 _NOTE_BYTES_MAX: Final = 16 << 10
+#: Each port that a server ever had leaves a note. Reading thousands would delay every start, and a stale one does no harm.
+_NOTES_CHECKED_MAX: Final = 64
 _RENEWED_BEFORE_S: Final = 90 * 86400.0
 
 
@@ -107,9 +110,10 @@ def remember(addresses: Iterable[str], note: Note) -> None:
     try:
         with _locked():
             directory.mkdir(mode=0o700, exist_ok=True)
-            for path in directory.iterdir():
-                if _read(path) is None:
-                    path.unlink(missing_ok=True)
+            names = os.listdir(directory)
+            for name in random.sample(names, min(len(names), _NOTES_CHECKED_MAX)):
+                if _read(directory / name) is None:
+                    (directory / name).unlink(missing_ok=True)
             for address in addresses:
                 draft = directory / f".{address}.{os.getpid()}"
                 draft.write_text(json.dumps(asdict(note), indent=1) + "\n")

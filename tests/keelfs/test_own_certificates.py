@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import stat
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -104,3 +106,12 @@ def test_a_server_starts_for_a_user_whose_home_cannot_be_read(home: Path) -> Non
     (home / ".config").write_text("in the way, as a home directory of another user is")
     own_certificates.forget([ADDRESS])
     assert own_certificates.remembered([ADDRESS]) is None
+
+
+def test_a_start_does_not_read_the_notes_of_all_earlier_servers(home: Path) -> None:
+    note = made()
+    own_certificates.remember([f"127.0.0.1:{port}" for port in range(1000, 1500)], note)
+    with mock.patch("json.loads", wraps=json.loads) as parsed:
+        own_certificates.remember([ADDRESS], note)
+    assert 0 < parsed.call_count <= 64
+    assert own_certificates.remembered(["127.0.0.1:1000"]) == note.files
