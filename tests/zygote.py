@@ -42,7 +42,7 @@ _NUMBER: Final = struct.Struct("i")
 _ON_DEMAND: Final = (
     *("keelfs.admin.backup", "keelfs.admin.fsck", "keelfs.admin.node", "keelfs.admin.stores", "keelfs.admin.volume"),
     *("keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
-    *("cryptography.hazmat.backends.openssl.backend", "encodings.idna", "grpc._channel", "rich.status", "structlog.stdlib"),
+    *("cryptography.hazmat.backends.openssl.backend", "encodings.idna", "_strptime", "grpc._channel", "rich.status", "structlog.stdlib"),
 )
 
 
@@ -160,14 +160,36 @@ def serve(requests: socket.socket) -> None:
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # attendants leave no zombies
     while True:
-        request, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 32)
-        if not request:
+        message, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 32)
+        if not message:
             return
+        request = marshal.loads(message)
+        parser_of(command_in(request["arguments"]))
         if os.fork() == 0:
             requests.close()
-            attend(marshal.loads(request), *fds)
+            attend(request, *fds)
         for fd in fds:
             os.close(fd)
+
+
+def command_in(arguments: Sequence[str]) -> tuple[str, ...]:
+    """The first words, as far as they name a command."""
+    from keelfs.cli.command_table import COMMANDS
+
+    count = 0
+    while count < len(arguments) and " ".join(arguments[: count + 1]) in COMMANDS:
+        count += 1
+    return tuple(arguments[:count])
+
+
+@functools.cache
+def parser_of(command: tuple[str, ...]) -> object:
+    """What typer makes of a command's signature. That takes as long as most commands, so the helper does it once."""
+    import typer.main
+
+    from keelfs.cli.main import make_app
+
+    return typer.main.get_command(make_app(command))
 
 
 def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
@@ -229,8 +251,12 @@ def fork_background_commands(umask: int) -> None:
 
 def run_main() -> NoReturn:
     """Run the command and exit as Python would, but without taking the program apart, which takes longer than most commands."""
+    import typer.main
+
     import keelfs.cli.main
 
+    parser = parser_of(command_in(sys.argv[1:]))
+    typer.main.get_command = lambda _: parser
     code: object = 1
     try:
         keelfs.cli.main.main()

@@ -31,7 +31,7 @@ class Actor:
     """One lock_actor.py."""
 
     def __init__(self) -> None:
-        command = [sys.executable, "-E", str(ACTOR)]
+        command = [sys.executable, "-IS", str(ACTOR)]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.current = "f"
         self.waiting = False

@@ -222,7 +222,7 @@ def test_a_million_empty_entries_are_refused_before_they_are_made() -> None:
         wire.Refusal("\udcff", "x"),
         "not a message",
     ],
-    ids=lambda value: repr(value)[:40],
+    ids=lambda value: type(value).__name__,
 )
 def test_what_would_be_refused_is_not_sent(value: Any) -> None:
     with pytest.raises(WireError):
