@@ -3,13 +3,8 @@ PYTHON ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
-# The tests that create volumes and mount them. The durability does not matter to the others.
-MOUNTING := keelfs integration fuse pairs fsck jepsen monitoring dashboard activity ecosystem api gateway transfer test_docs_examples.py
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
-# The tests of `make check`, and the files among them that are left out.
-FAST := base core contracts data fuseclient kernel metaserver raft warmup test_tidy.py test_docs_architecture.py
-SLOW := metaserver/test_mirror* metaserver/test_relay.py *real_cluster.py *real_server.py *two_mounts.py *depth_and_links.py *restore_drill.py
 COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml
 PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 
@@ -56,7 +51,7 @@ check: setup-dev ## before each commit: lint and the fast tests, in two minutes;
 	$(MAKE) -j2 -O lint test-fast
 
 test-fast: setup-dev
-	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(addprefix tests/,$(FAST)) $(SLOW:%=--ignore-glob='tests/%')
+	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups fast)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests.
 test: setup-dev  ## everything that must pass; under 15 minutes on 2 cores
@@ -76,7 +71,7 @@ coverage: setup-dev ## line and branch coverage of the tests, with the programs 
 	$(BIN)/coverage report
 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
-	KEELFS_TEST_MODE=dirsync .ci/test $(addprefix tests/,$(MOUNTING))
+	KEELFS_TEST_MODE=dirsync .ci/test $(shell $(BIN)/python -m tests.groups mounting)
 
 dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 	$(BIN)/python -m build --no-isolation

@@ -24,26 +24,6 @@ from tests import groups
 from tests.cluster import DURABILITY, Cluster
 from tests.zygote import zygote
 
-#: What mounts for real: every test whose file begins so.
-REAL: Final = (
-    "api/",
-    "fuse/",
-    "integration/",
-    "pairs/",
-    "ecosystem/",
-    "group/test_group_mounts",
-    "takeover/",
-    "passthrough/test_mounts",
-    "csi/test_node_calls",
-    "csi/test_node_mounts",
-    "fsck/live/",
-    "encoding/test_live",
-    "transfer/test_transfer_commands",
-    "monitoring/test_live",
-    "dashboard/test_browser",
-    "keelfs/test_cli_",
-    "keelfs/test_dead_mount",
-)
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
 #: Of a soak test that names no limit of its own. The others have the one of pyproject.toml.
@@ -107,7 +87,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(SOAK_S))
         if item.get_closest_marker("leases") and DURABILITY != "async":
             item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
-        if _path_of(item).startswith(REAL):
+        if _path_of(item).startswith(groups.REAL):
             item.add_marker(pytest.mark.fuse)
         if WHY_NOT and item.get_closest_marker("fuse"):
             item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))

@@ -1,11 +1,51 @@
-"""How `.ci/test` spreads the tests over its workers. Paths are relative to tests/.
+"""Which tests each target of the Makefile runs, and how `.ci/test` spreads them over its workers. Paths are relative to tests/.
 
 A group runs on one worker, in order. Each file is a group, because its tests may share a cluster.
+
+    python -m tests.groups fast|mounting       prints the arguments for pytest
 """
 
 from __future__ import annotations
 
+import sys
 from typing import Final
+
+#: What mounts for real: every test whose file begins so.
+REAL: Final = (
+    "api/",
+    "fuse/",
+    "integration/",
+    "pairs/",
+    "ecosystem/",
+    "group/test_group_mounts",
+    "takeover/",
+    "passthrough/test_mounts",
+    "csi/test_node_calls",
+    "csi/test_node_mounts",
+    "fsck/live/",
+    "encoding/test_live",
+    "transfer/test_transfer_commands",
+    "monitoring/test_live",
+    "dashboard/test_browser",
+    "keelfs/test_cli_",
+    "keelfs/test_dead_mount",
+)
+
+#: The tests of `make test-sync`: they create volumes and mount them. The durability does not matter to the others.
+MOUNTING: Final = (
+    *("keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "dashboard", "activity", "ecosystem", "api"),
+    *("gateway", "transfer", "test_docs_examples.py"),
+)
+
+#: The tests of `make check`, and patterns for the files among them that it leaves out.
+FAST: Final = (
+    *("base", "core", "contracts", "data", "fuseclient", "kernel", "metaserver", "raft", "warmup"),
+    *("test_tidy.py", "test_docs_architecture.py"),
+)
+SLOW: Final = (
+    *("metaserver/test_mirror*", "metaserver/test_relay.py", "*real_cluster.py", "*real_server.py", "*two_mounts.py"),
+    *("*depth_and_links.py", "*restore_drill.py"),
+)
 
 #: Each of these folders is one group: its files share a fixture that is slow to start.
 SHARED: Final = ("kubernetes/", "gateway/")
@@ -46,3 +86,8 @@ def group_of(path: str, test: str) -> str:
 def rank_of(path: str) -> int:
     """Lower ranks start earlier."""
     return next((rank for rank, start in enumerate(FIRST) if path.startswith(start)), len(FIRST))
+
+
+if __name__ == "__main__":
+    paths, left_out = {"fast": (FAST, SLOW), "mounting": (MOUNTING, ())}[sys.argv[1]]
+    print(*(f"tests/{path}" for path in paths), *(f"--ignore-glob='tests/{pattern}'" for pattern in left_out))
