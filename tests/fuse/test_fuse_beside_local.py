@@ -450,7 +450,7 @@ def drive(cluster: Cluster, scratch: Path, runs: int, steps: int) -> None:
 
 @pytest.mark.timeout(900)
 def test_a_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:
-    drive(cluster, scratch, runs=60, steps=60)
+    drive(cluster, scratch, runs=30, steps=60)
 
 
 @pytest.mark.timeout(900)

@@ -42,11 +42,11 @@ def needs(*programs: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
 
 
-@pytest.fixture(scope="module")
-def source_tree(scratch: Path) -> Path:
-    """2,000 files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
-    tree = scratch / "source"
-    for number in range(2000):
+@pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.soak)])
+def source_tree(scratch: Path, request: pytest.FixtureRequest) -> Path:
+    """So many files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
+    tree = scratch / f"source-{request.param}"
+    for number in range(request.param):
         folder = tree / f"d{number % 25}" / f"e{number % 7}"
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f"file {number}"

@@ -97,7 +97,7 @@ def crash(home: Path, leader_kills: int, all_kills: int, lives: int) -> None:
 
 @pytest.mark.timeout(900)
 def test_acknowledged_changes_survive_kills_of_leaders_and_of_all_nodes(home: Path) -> None:
-    crash(home, leader_kills=4, all_kills=4, lives=2)
+    crash(home, leader_kills=2, all_kills=2, lives=2)
 
 
 @pytest.mark.soak

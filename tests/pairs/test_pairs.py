@@ -1,6 +1,6 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
-`make test` has each feature alone, and every third pair in one order. The soak has all others, and those of the gateway
+`make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway
 and of the pyfuse3 driver.
 """
 
@@ -38,7 +38,7 @@ def pairs() -> Iterator[ParameterSet]:
         if (first, second) not in NO_PAIRS:
             # One order of the two; the other one where this one is left out.
             in_order = (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
-            sampled = in_order and (row + column) % 3 == 0 and _COSTLY.isdisjoint((first, second))
+            sampled = in_order and (row + column) % 5 == 0 and _COSTLY.isdisjoint((first, second))
             marks = () if row == column or sampled else (pytest.mark.soak,)
             yield pytest.param(first, second, id=f"{first.__name__}-{second.__name__}", marks=marks)
 

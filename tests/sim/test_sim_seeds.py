@@ -1,4 +1,4 @@
-"""Random clusters, random faults: 300 runs in make test, any number (KEELFS_SIM_SEEDS) in make soak.
+"""Random clusters, random faults: 100 runs in make test, any number (KEELFS_SIM_SEEDS) in make soak.
 
 A failure prints its seed, its faults, and the command that runs it again with every message.
 """
@@ -19,7 +19,6 @@ import pytest
 from tests.sim.run import run_seed
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = 300
 SOAK_SEEDS = int(os.environ.get("KEELFS_SIM_SEEDS", "20000"))
 WORKERS = 2
 BLOCK = 50
@@ -40,8 +39,9 @@ def run_all(first: int, count: int) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_no_promise_is_broken() -> None:
-    run_all(0, SEEDS)
+@pytest.mark.parametrize(("first", "count"), [(0, 100), pytest.param(100, 200, marks=pytest.mark.soak)])
+def test_no_promise_is_broken(first: int, count: int) -> None:
+    run_all(first, count)
 
 
 @pytest.mark.soak
