@@ -65,12 +65,13 @@ class Process(Program):
     """One long-running `keelfs` command, ready when `start` returns. Without a prefix it is forked, which is faster."""
 
     network = ""  # the file of the network namespace that it runs in, if not in the test's
+    patch = ""  # a module whose patch() changes the forked program before it runs
 
     def _launch(self, arguments: Sequence[str], log: int, ready: int) -> Any:
         if self.prefix:
             return super()._launch(arguments, log, ready)
         with open(os.devnull, "rb") as nothing:
-            return zygote().start(arguments, self.env, self.network, (nothing.fileno(), log, log), ready)
+            return zygote().start(arguments, self.env, self.network, (nothing.fileno(), log, log), ready, patch=self.patch)
 
     def stop(self) -> int:
         """The test fails when it does not end by itself."""

@@ -2,7 +2,7 @@
 
 A helper process imports everything once and forks for each command. The child does what `keelfs ...` does: the same main(),
 with its own environment, streams, session and exit code. Loading the program takes a second of CPU time, a fork some
-milliseconds, and the tests start thousands of processes.
+milliseconds, and the tests start thousands of processes. Shell scripts reach the helper through zygote_command.py.
 
     python -m tests.zygote FD       the helper: each message on this socket is a command with its streams
 """
@@ -42,7 +42,14 @@ _NUMBER: Final = struct.Struct("i")
 _ON_DEMAND: Final = (
     *("keelfs.admin.backup", "keelfs.admin.fsck", "keelfs.admin.node", "keelfs.admin.stores", "keelfs.admin.volume"),
     *("keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
-    *("cryptography.hazmat.backends.openssl.backend", "encodings.idna", "_strptime", "grpc._channel", "rich.status", "structlog.stdlib"),
+    *(
+        "cryptography.hazmat.backends.openssl.backend",
+        "encodings.idna",
+        "_strptime",
+        "grpc._channel",
+        "rich.status",
+        "structlog.stdlib",
+    ),
 )
 
 
@@ -111,12 +118,21 @@ class Zygote:
         return subprocess.run(command, env=env, pass_fds=[fd], text=True, check=False, **options)
 
     def start(
-        self, arguments: Sequence[str], env: Mapping[str, str], network: str, streams: Sequence[int], *more: int
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        network: str,
+        streams: Sequence[int],
+        *more: int,
+        patch: str = "",
     ) -> Child:
         """`keelfs ARGUMENTS` in a session of its own. `network`: the file of a network namespace, "" for this one. `streams`:
-        standard input, output and error; `more`: other descriptors that it has under the same numbers."""
+        standard input, output and error; `more`: other descriptors that it has under the same numbers. `patch`: a module
+        whose patch() it calls first."""
         namespaces = (network,) if network else ()
-        reports = send(self._socket.fileno(), namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env))
+        reports = send(
+            self._socket.fileno(), namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env), patch=patch
+        )
         return Child(arguments, reports)
 
     def run(
@@ -135,6 +151,7 @@ class Zygote:
         return subprocess.CompletedProcess(["keelfs", *arguments], code, *texts)
 
     def close(self) -> None:
+        self._socket.shutdown(socket.SHUT_RDWR)  # a server that a script has left behind has a copy
         self._socket.close()
         self._helper.wait()
         self._programs.cleanup()
@@ -233,6 +250,8 @@ def become(request: dict[str, Any], *fds: int) -> None:
         os.close(fd)
     if "PYTHONUNBUFFERED" not in os.environ:  # the helper may have had it, which would hide a missing flush
         sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
+    if patch := request.get("patch"):
+        importlib.import_module(patch).patch()
     if SOCKET in os.environ:
         fork_background_commands(request["umask"])
 

@@ -6,6 +6,7 @@ with plain system calls on attributes, so that no tool stands between.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.acl_text import ACCESS, DEFAULT, to_bytes
-from tests.fuse.users import ALICE, BOB, CAROL, User, as_user
+from tests.fuse.users import ALICE, BOB, CAROL, User, as_user, become
 
 
 class Case(NamedTuple):
@@ -119,6 +120,27 @@ def has_lists(folder: Path) -> bool:
 
 def set_list(path: Path, text: str, name: str = ACCESS) -> None:
     os.setxattr(path, name, to_bytes(text), follow_symlinks=False)
+
+
+def ask_as(user: User) -> None:
+    """Prepare a new process for `rights`. It imports this module first, while it may still read the checkout."""
+    become(user)
+
+
+def rights(paths: list[Path]) -> list[str]:
+    """What this process may do with each, by asking and by doing."""
+    found = []
+    for path in paths:
+        asked = "".join(letter for letter, bit in (("r", 4), ("w", 2), ("x", 1)) if os.access(path, bit))
+        opened = ""
+        kind = path.lstat().st_mode if os.access(path.parent, os.X_OK) else 0
+        if stat.S_ISREG(kind):
+            for letter, flags in (("r", os.O_RDONLY), ("w", os.O_WRONLY), ("+", os.O_RDWR)):
+                with contextlib.suppress(PermissionError):
+                    os.close(os.open(path, flags))
+                    opened += letter
+        found.append(f"{asked}/{opened}")
+    return found
 
 
 # --- what is done -----------------------------------------------------------------------------------------------------

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import multiprocessing
 import os
-import stat
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,9 @@ import pytest
 
 from tests.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.cluster import Cluster
-from tests.fuse.acl_cases import CASES, LISTS, Case, has_lists
+from tests.fuse.acl_cases import CASES, LISTS, Case, ask_as, has_lists, rights
 from tests.fuse.test_fuse_programs import needs, sh
-from tests.fuse.users import USERS, as_user
+from tests.fuse.users import USERS
 
 GROUPS = sorted({case.name.split()[0] for case in CASES})
 
@@ -53,26 +54,22 @@ def attribute(path: Path, name: str) -> str:
         return errno.errorcode[error.errno or errno.EIO]
 
 
-def rights(paths: list[Path]) -> list[str]:
-    """What this process may do with each, by asking and by doing."""
-    found = []
-    for path in paths:
-        asked = "".join(letter for letter, bit in (("r", 4), ("w", 2), ("x", 1)) if os.access(path, bit))
-        opened = ""
-        kind = path.lstat().st_mode if os.access(path.parent, os.X_OK) else 0
-        if stat.S_ISREG(kind):
-            for letter, flags in (("r", os.O_RDONLY), ("w", os.O_WRONLY), ("+", os.O_RDWR)):
-                with contextlib.suppress(PermissionError):
-                    os.close(os.open(path, flags))
-                    opened += letter
-        found.append(f"{asked}/{opened}")
-    return found
+_ASKERS: list[ProcessPoolExecutor] = []
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _askers() -> Iterator[None]:
+    """A process for each of USERS. Forking the worker three times for each case took longer than the cases."""
+    with contextlib.ExitStack() as stack:
+        context = multiprocessing.get_context("spawn")
+        _ASKERS[:] = [stack.enter_context(ProcessPoolExecutor(1, context, ask_as, (user,))) for user in USERS]
+        yield
 
 
 def remains(here: Path) -> dict[str, Any]:
     """Everything there is to say about what lies below."""
     paths = sorted(here.rglob("*"))
-    allowed = [as_user(user, lambda: rights(paths)) for user in USERS]
+    allowed = [asker.submit(rights, paths).result() for asker in _ASKERS]
     found = {}
     for number, path in enumerate(paths):
         status = path.lstat()

@@ -1,4 +1,4 @@
-"""`keelfs` in which one operation fails while it is applied, on every node alike: the prefix of a command (fuse/cluster.py).
+"""`keelfs` in which one operation fails while it is applied, on every node alike: the `patch` of a Process (tests/cluster.py).
 
 What fails, when its writes are done already, is the making of a file that is called `poison`, which its volume pays for, and a
 repair of POISON, which no volume owns.
@@ -6,11 +6,9 @@ repair of POISON, which no volume owns.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from keelfs.cli.main import main
 from keelfs.core import entry, keys, machine
 
 POISON: Final = keys.NEXT_ORIGIN
@@ -28,9 +26,6 @@ def make_fail(kind: type, is_poison: Callable[[Any], bool]) -> None:
     machine.OPS[kind] = operation._replace(apply=apply_or_fail)
 
 
-if __name__ == "__main__":
+def patch() -> None:
     make_fail(entry.Create, lambda op: op.name == b"poison")
     make_fail(entry.Repair, lambda op: POISON in {one.key for one in op.changes})
-    words = sys.argv[1:]
-    sys.argv = ["keelfs", *words[words.index("keelfs") + 1 :]]
-    main()

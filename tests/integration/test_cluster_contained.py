@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -36,7 +35,7 @@ class FailingCluster(Cluster):
     def process(self, node: LocalNode) -> Process:
         process = super().process(node)
         if node.name in self._failing:
-            process.prefix = (sys.executable, str(Path(failing_apply.__file__)))
+            process.patch = failing_apply.__name__
         return process
 
     def add_volume(self, name: str) -> None:

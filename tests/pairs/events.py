@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -116,14 +115,14 @@ def quarantine(stage: Stage) -> list[Path]:
     """An operation fails while it is applied; the volume is repaired."""
     server, poison = stage.cluster.server, stage.tops[0] / "poison"
     server.stop()
-    server.prefix = (sys.executable, str(Path(failing_apply.__file__)))
+    server.patch = failing_apply.__name__
     server.start()
     with pytest.raises(OSError, match="Input/output error"):
         poison.touch()
     with pytest.raises(OSError, match="Read-only"):
         poison.with_name("after").touch()
     server.stop()
-    server.prefix = ()
+    server.patch = ""
     server.start()
     stage.run("fsck", stage.cluster.url, "--repair", "--yes", codes=(1,))
 
