@@ -16,30 +16,14 @@ from unittest import mock
 import pytest
 from hypothesis import HealthCheck, settings
 
+# gRPC's fork handlers start threads in every child while any channel or server is alive, even one that an earlier test left as
+# garbage. A child with threads cannot enter a new user namespace. gRPC reads this when the imports below load it.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 from tests import groups
 from tests.cluster import DURABILITY, Cluster
 from tests.zygote import zygote
 
-#: What mounts for real: every test whose file begins so.
-REAL: Final = (
-    "api/",
-    "fuse/",
-    "integration/",
-    "pairs/",
-    "ecosystem/",
-    "group/test_group_mounts",
-    "takeover/",
-    "passthrough/test_mounts",
-    "csi/test_node_calls",
-    "csi/test_node_mounts",
-    "fsck/live/",
-    "encoding/test_live",
-    "transfer/test_transfer_commands",
-    "monitoring/test_live",
-    "dashboard/test_browser",
-    "keelfs/test_cli_",
-    "keelfs/test_dead_mount",
-)
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
 #: Of a soak test that names no limit of its own. The others have the one of pyproject.toml.
@@ -82,13 +66,11 @@ def _own_logging() -> Iterator[None]:
 
 
 def pytest_configure() -> None:
-    """Start gRPC without its fork handlers. They start threads in every child, and a child with threads cannot enter a new
-    namespace. gRPC reads the variable once, so the programs that the tests start keep the default."""
-    with mock.patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0"):
-        import keelfs.metaserver  # noqa: F401, I001  # it sets gRPC's other variable
-        import grpc
+    """The programs that the tests start keep gRPC's fork handlers. Its core reads the variable at the first use."""
+    import grpc
 
-        grpc.insecure_channel("127.0.0.1:1").close()
+    grpc.insecure_channel("127.0.0.1:1").close()
+    del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
 
 
 def _path_of(item: pytest.Item) -> str:
@@ -105,7 +87,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(SOAK_S))
         if item.get_closest_marker("leases") and DURABILITY != "async":
             item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
-        if _path_of(item).startswith(REAL):
+        if _path_of(item).startswith(groups.REAL):
             item.add_marker(pytest.mark.fuse)
         if WHY_NOT and item.get_closest_marker("fuse"):
             item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))

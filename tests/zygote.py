@@ -2,7 +2,7 @@
 
 A helper process imports everything once and forks for each command. The child does what `keelfs ...` does: the same main(),
 with its own environment, streams, session and exit code. Loading the program takes a second of CPU time, a fork some
-milliseconds, and the tests start thousands of processes.
+milliseconds, and the tests start thousands of processes. Shell scripts reach the helper through zygote_command.py.
 
     python -m tests.zygote FD       the helper: each message on this socket is a command with its streams
 """
@@ -10,13 +10,15 @@ milliseconds, and the tests start thousands of processes.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import gc
 import importlib
-import json
+import marshal
 import os
 import pkgutil
 import select
+import shlex
 import signal
 import socket
 import struct
@@ -26,18 +28,28 @@ import tempfile
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from types import SimpleNamespace
+from typing import IO, Any, Final, NoReturn
 
-from jepsen.network import enter
+from tests import zygote_command
+from tests.zygote_command import OWN_NAMESPACES, SOCKET, send
 
 COMMAND_S: Final = 600.0
 _REQUEST_BYTES: Final = 128 << 10
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
 _ON_DEMAND: Final = (
     *("keelfs.admin.backup", "keelfs.admin.fsck", "keelfs.admin.node", "keelfs.admin.stores", "keelfs.admin.volume"),
     *("keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
-    *("cryptography.hazmat.backends.openssl.backend", "encodings.idna", "grpc._channel", "rich.status", "structlog.stdlib"),
+    *(
+        "cryptography.hazmat.backends.openssl.backend",
+        "encodings.idna",
+        "_strptime",
+        "grpc._channel",
+        "rich.status",
+        "structlog.stdlib",
+    ),
 )
 
 
@@ -74,6 +86,12 @@ class Child:
             with contextlib.suppress(ProcessLookupError):  # it has just ended
                 os.kill(self.pid, number)
 
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
 
 class Zygote:
     """The test's end; any thread may use it."""
@@ -88,18 +106,33 @@ class Zygote:
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
+        self._programs = tempfile.TemporaryDirectory(dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp"))
+        command = Path(self._programs.name, "keelfs")
+        command.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-IS", zygote_command.__file__])} "$@"\n')
+        command.chmod(0o755)
+
+    def run_script(self, command: Sequence[str], env: Mapping[str, str], **options: Any) -> subprocess.CompletedProcess[str]:
+        """subprocess.run for a shell whose `keelfs` commands are forked too. It needs root."""
+        fd = self._socket.fileno()
+        env = {**env, "PATH": f"{self._programs.name}:{env['PATH']}", SOCKET: str(fd)}
+        return subprocess.run(command, env=env, pass_fds=[fd], text=True, check=False, **options)
 
     def start(
-        self, arguments: Sequence[str], env: Mapping[str, str], network: str, streams: Sequence[int], *more: int
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        network: str,
+        streams: Sequence[int],
+        *more: int,
+        patch: str = "",
     ) -> Child:
         """`keelfs ARGUMENTS` in a session of its own. `network`: the file of a network namespace, "" for this one. `streams`:
-        standard input, output and error; `more`: other descriptors that it has under the same numbers."""
-        reports, theirs = os.pipe()
-        request = {"arguments": arguments, "env": dict(env), "directory": os.getcwd(), "network": network, "more": more}
-        try:
-            socket.send_fds(self._socket, [json.dumps(request).encode()], [theirs, *streams, *more])
-        finally:
-            os.close(theirs)
+        standard input, output and error; `more`: other descriptors that it has under the same numbers. `patch`: a module
+        whose patch() it calls first."""
+        namespaces = (network,) if network else ()
+        reports = send(
+            self._socket.fileno(), namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env), patch=patch
+        )
         return Child(arguments, reports)
 
     def run(
@@ -118,8 +151,10 @@ class Zygote:
         return subprocess.CompletedProcess(["keelfs", *arguments], code, *texts)
 
     def close(self) -> None:
+        self._socket.shutdown(socket.SHUT_RDWR)  # a server that a script has left behind has a copy
         self._socket.close()
         self._helper.wait()
+        self._programs.cleanup()
 
 
 @functools.cache
@@ -142,27 +177,55 @@ def serve(requests: socket.socket) -> None:
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # attendants leave no zombies
     while True:
-        request, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 8)
-        if not request:
+        message, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 32)
+        if not message:
             return
+        request = marshal.loads(message)
+        parser_of(command_in(request["arguments"]))
         if os.fork() == 0:
             requests.close()
-            attend(json.loads(request), *fds)
+            attend(request, *fds)
         for fd in fds:
             os.close(fd)
+
+
+def command_in(arguments: Sequence[str]) -> tuple[str, ...]:
+    """The first words, as far as they name a command."""
+    from keelfs.cli.command_table import COMMANDS
+
+    count = 0
+    while count < len(arguments) and " ".join(arguments[: count + 1]) in COMMANDS:
+        count += 1
+    return tuple(arguments[:count])
+
+
+@functools.cache
+def parser_of(command: tuple[str, ...]) -> object:
+    """What typer makes of a command's signature. That takes as long as most commands, so the helper does it once."""
+    import typer.main
+
+    from keelfs.cli.main import make_app
+
+    return typer.main.get_command(make_app(command))
 
 
 def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
     """Start the command, report its number, wait for its end, report its exit code."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    namespaces, fds = fds[: request["namespaces"]], fds[request["namespaces"] :]
+    for namespace in namespaces:
+        if _LIBC.setns(namespace, 0):  # one of processes takes effect in the child
+            raise OSError(ctypes.get_errno(), "setns")
+        os.close(namespace)
     pid = os.fork()
     if pid == 0:
+        os.setsid()
+        os.write(reports, _NUMBER.pack(os.getpid()))  # the number that it has in its own namespace
         os.close(reports)
         become(request, *fds)
         run_main()
     for fd in (0, 1, 2, *fds):
         os.close(fd)
-    os.write(reports, _NUMBER.pack(pid))
     _, status = os.waitpid(pid, 0)
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # the test may have ended
     os.write(reports, _NUMBER.pack(os.waitstatus_to_exitcode(status)))
@@ -171,10 +234,8 @@ def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
 
 def become(request: dict[str, Any], *fds: int) -> None:
     """Make this process look like one that was started with the request."""
-    os.setsid()
-    if request["network"]:
-        with open(request["network"], "rb") as file:
-            enter(file.fileno())
+    if "umask" in request:
+        os.umask(request["umask"])
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["env"])
@@ -187,12 +248,34 @@ def become(request: dict[str, Any], *fds: int) -> None:
     for fd, number in zip(kept, wanted, strict=True):
         os.dup2(fd, number, inheritable=number <= 2)
         os.close(fd)
+    if "PYTHONUNBUFFERED" not in os.environ:  # the helper may have had it, which would hide a missing flush
+        sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
+    if patch := request.get("patch"):
+        importlib.import_module(patch).patch()
+    if SOCKET in os.environ:
+        fork_background_commands(request["umask"])
+
+
+def fork_background_commands(umask: int) -> None:
+    """In a command of a script: what `-d` and `keelfs up` start comes from the zygote too. tests/keelfs runs the real thing."""
+
+    def start(command: list[str], *, stdout: IO[bytes], pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
+        arguments, requests = command[command.index("keelfs") + 1 :], int(os.environ[SOCKET])
+        with open(os.devnull, "rb") as nothing:
+            streams, more = [nothing.fileno(), stdout.fileno(), stdout.fileno()], [requests, *pass_fds]
+            return Child(arguments, send(requests, OWN_NAMESPACES, streams, more, arguments=arguments, env=env, umask=umask))
+
+    vars(sys.modules["keelfs.base.background"])["subprocess"] = SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL)
 
 
 def run_main() -> NoReturn:
     """Run the command and exit as Python would, but without taking the program apart, which takes longer than most commands."""
+    import typer.main
+
     import keelfs.cli.main
 
+    parser = parser_of(command_in(sys.argv[1:]))
+    typer.main.get_command = lambda _: parser
     code: object = 1
     try:
         keelfs.cli.main.main()
