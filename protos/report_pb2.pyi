@@ -190,6 +190,8 @@ class MountReport(_message.Message):
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FILES_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FIELD_NUMBER: _builtins.int
+    STORE_RETRIES_FIELD_NUMBER: _builtins.int
+    STORE_HEDGED_FIELD_NUMBER: _builtins.int
     DIRTY_BYTES_FIELD_NUMBER: _builtins.int
     JOURNAL_CHANGES_FIELD_NUMBER: _builtins.int
     REQUESTS_WAITING_FIELD_NUMBER: _builtins.int
@@ -209,6 +211,10 @@ class MountReport(_message.Message):
     written_bytes: _builtins.int
     set_aside_files: _builtins.int
     """whose changes the volume has refused"""
+    store_retries: _builtins.int
+    """requests to the store that were sent again because they had failed"""
+    store_hedged: _builtins.int
+    """and because they were late"""
     dirty_bytes: _builtins.int
     """These are of the moment.
     written and not stored yet
@@ -270,6 +276,8 @@ class MountReport(_message.Message):
         written_bytes: _builtins.int = ...,
         set_aside_files: _builtins.int = ...,
         set_aside: _abc.Iterable[Global___SetAside] | None = ...,
+        store_retries: _builtins.int = ...,
+        store_hedged: _builtins.int = ...,
         dirty_bytes: _builtins.int = ...,
         journal_changes: _builtins.int = ...,
         requests_waiting: _builtins.int = ...,
@@ -281,7 +289,7 @@ class MountReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,6 +32,9 @@ class Options(TypedDict, total=False):
     cache_size: int | str
     cache_group: str  # read through this group, with weight 0
     buffer_size: int | str
+    store_timeout: float | str
+    upload_limit: int | str  # bytes a second
+    download_limit: int | str
     consistency: Literal["local", "session", "strong"]
     prefetch: bool
     leases: bool  # take exclusive leases: changes return before they are durable
@@ -74,6 +77,7 @@ def config_of(url: str, options: Options) -> Config:
             cache_bytes=cache_bytes,
             group=_group(options.get("cache_group", ""), cache_bytes),
             buffer_bytes=parse_size(site.buffer_size, ValueError),
+            store=site.store_limits(),
             prefetch=options.get("prefetch", True),
             consistency=site.consistency,
             squash=Squash(site.squash),

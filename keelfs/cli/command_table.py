@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
 from keelfs.cli.command import SettingOptions
 from keelfs.cli.credentials import KeyOptions, TlsOptions, TokenOptions
+from keelfs.cli.store_options import StoreOptions
 
 
 class Runs(NamedTuple):
@@ -31,6 +32,7 @@ _TLS: Final = (TlsOptions,)
 _TLS_TOKEN: Final = (TlsOptions, TokenOptions)
 _TLS_KEY: Final = (TlsOptions, KeyOptions)
 _TLS_TOKEN_KEY: Final = (TlsOptions, TokenOptions, KeyOptions)
+_DATA: Final = (StoreOptions, *_TLS_TOKEN_KEY)
 
 #: The rows under each heading of `keelfs --help`.
 SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
@@ -38,7 +40,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "up": Runs("up.up"),
         "down": Runs("up.down"),
         "format": Runs("volume.format_volume", _TLS_KEY),
-        "mount": Runs("mount.mount", _TLS_TOKEN_KEY),
+        "mount": Runs("mount.mount", _DATA),
         "umount": Runs("mount.umount"),
         "status": Runs("status.status", _TLS),
     },
@@ -53,8 +55,8 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "trash restore": Runs("trash.restore", _TLS_TOKEN),
         "watch": Runs("watch.watch", _TLS),
         "warmup": Runs("warmup.warmup"),
-        "import": Runs("transfer.import_objects", _TLS_TOKEN_KEY),
-        "export": Runs("transfer.export_files", _TLS_TOKEN_KEY),
+        "import": Runs("transfer.import_objects", _DATA),
+        "export": Runs("transfer.export_files", _DATA),
     },
     "Manage volumes and access": {
         "volume": Lists("List, change, encrypt, back up and delete volumes."),
@@ -129,8 +131,8 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "mirror lost": Runs("mirror.lost", _TLS),
         "mirror demote": Runs("mirror.demote"),
         "gateway": Lists("Serve a volume over S3 or WebDAV, without a mount."),
-        "gateway s3": Runs("gateway.s3", _TLS_TOKEN_KEY),
-        "gateway webdav": Runs("gateway.webdav", _TLS_TOKEN_KEY),
+        "gateway s3": Runs("gateway.s3", _DATA),
+        "gateway webdav": Runs("gateway.webdav", _DATA),
         "csi": Lists("Run the components of the CSI driver. Only the Helm chart's pods do.", hidden=True),
         "csi controller": Runs("csi.controller.controller"),
         "csi node": Runs("csi.node.node"),
@@ -147,7 +149,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "client log": Runs("observe.requests.log"),
         "client bench": Runs("bench.bench"),
         "client upgrade": Runs("mount.upgrade"),
-        "client cache": Runs("cache.cache", _TLS_TOKEN),
+        "client cache": Runs("cache.cache", (StoreOptions, *_TLS_TOKEN)),
         "client install-mount-helper": Runs("mount.install_mount_helper"),
         "fsck": Runs("fsck.fsck", _TLS_KEY, FsckExitCode.USAGE),
         "gc": Runs("gc.gc", _TLS),

@@ -16,14 +16,16 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource, token_in
 from keelfs.config import own_certificates
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
+    from keelfs.client.blocks.settings import StoreLimits
     from keelfs.client.volume_url import Address
 
 TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
@@ -56,6 +58,9 @@ class Settings(BaseSettings):
     cache_dir: str = ""  # empty: /var/cache/keelfs for root, ~/.cache/keelfs for others
     cache_size: str = "10GiB"
     buffer_size: str = "300MiB"
+    store_timeout: str = "10m"
+    upload_limit: str = "0"  # bytes a second
+    download_limit: str = "0"
     passthrough: str = "0"
     attr_cache: str = "1s"
     entry_cache: str = "1s"
@@ -79,6 +84,18 @@ class Settings(BaseSettings):
         if self.cache_dir:
             return Path(self.cache_dir)
         return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
+
+    def store_limits(self) -> StoreLimits:
+        """Raises ClientError."""
+        from keelfs.client.blocks.settings import StoreLimits  # here: most commands need none of its imports
+
+        def wrong(name: str) -> Callable[[str], ClientError]:
+            return lambda why: ClientError(f"{name}: {why}", exit_code=ExitCode.USAGE)
+
+        if not (timeout_s := parse_duration(self.store_timeout, wrong("store_timeout"))):
+            raise wrong("store_timeout")("it must be above 0; write for example 30s or 10m")
+        up, down = (parse_size(getattr(self, name), wrong(name)) for name in ("upload_limit", "download_limit"))
+        return StoreLimits(timeout_s, up, down)
 
     def tls_files(self, servers: Iterable[Address | str]) -> ClientTlsFiles | None:
         """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a

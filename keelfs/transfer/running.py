@@ -63,6 +63,7 @@ def _config(options: TransferOptions) -> Config:
         url=replace(url, subdir=path),
         cache_dir=site.cache_directory(),
         cache_bytes=0,
+        store=site.store_limits(),
         prefetch=False,
         access=site.access(url.addresses),
         keys=site.key_source(),

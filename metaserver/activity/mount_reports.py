@@ -41,6 +41,8 @@ COUNTER_MAPS: Final = {"store_errors": STORE_OPERATIONS, "cache_hits": CACHES, "
 COUNTERS: Final = {
     "errors": _EVENTS_PER_S,
     "set_aside_files": _EVENTS_PER_S,
+    "store_retries": _EVENTS_PER_S,
+    "store_hedged": _EVENTS_PER_S,
     "read_bytes": _BYTES_PER_S,
     "written_bytes": _BYTES_PER_S,
     "cpu_s": 1024.0,
@@ -80,6 +82,8 @@ class Sums(NamedTuple):
     written_bytes: float = 0.0
     cpu_s: float = 0.0
     set_aside_files: float = 0.0
+    store_retries: float = 0.0
+    store_hedged: float = 0.0
 
     def per_s(self, amount: float) -> float:
         return amount / max(self.span_s, 1.0)

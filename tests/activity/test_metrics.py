@@ -50,7 +50,7 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
         await site.server.leader_state.background.limit_survey.look()
-        await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5)
+        await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5, store_retries=3, store_hedged=2)
         for name in ("stranger", "admin"):
             with pytest.raises(Disconnected):
                 await site.client(name).peer()
@@ -68,6 +68,8 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         "keelfs_mounts_store_errors_total": [0, 1, 0, 0],
         "keelfs_mounts_store_duration_seconds_sum": [0.6],
         "keelfs_mounts_dirty_bytes": [5],
+        "keelfs_mounts_store_retries_total": [3],
+        "keelfs_mounts_store_hedged_total": [2],
     }
     assert {name: found.values(name) for name in expected} == expected
     ratios = [found("keelfs_quota_max_usage_ratio", kind=kind) for kind in ("volume", "directory", "user", "group")]

@@ -193,7 +193,7 @@ def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, m
             assert (fsync["waiting"], fsync["store_s"] >= 0.05) == (1, True)
             proxy.on()
             assert dd.wait(DEADLINE_S) == 0
-        assert report_of(path).longest_store_wait_ms == 0
+        assert (report_of(path).longest_store_wait_ms, report_of(path).store_retries > 0) == (0, True)
         cluster.unmount("s3")
 
 

@@ -165,6 +165,7 @@ def mount(
             cache_bytes=cache.limit_bytes(),
             group=cache.group(),
             buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),
+            store=defaults.store_limits(),
             prefetch=not reads.no_prefetch,
             passthrough_bytes=parse_size(reads.passthrough or defaults.passthrough),
             attr_ttl_s=parse_duration(reads.attr_cache or defaults.attr_cache),

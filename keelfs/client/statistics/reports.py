@@ -64,6 +64,7 @@ class Statistics:
         for counts, outcome in ((report.cache_hits, "hits"), (report.cache_misses, "misses")):
             found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"], "group": data[f"group_{outcome}"]}
             counts.update({cache: count for cache, count in found.items() if count})
+        report.store_retries, report.store_hedged = data["store_retries"], data["store_hedged"]
         report.dirty_bytes = data["dirty_bytes"]
         if isinstance(self.meta.router, Router):
             journal = self.meta.router.journal

@@ -1,0 +1,28 @@
+"""The options that say how a client uses the object store. They override the site's settings of the same names."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Annotated, Any, ClassVar
+
+import typer
+
+
+def _limit(direction: str) -> Any:
+    return typer.Option(metavar="SIZE", help=f"Most bytes a second {direction} the store; 0 = no limit.", show_default="0")
+
+
+@dataclass(frozen=True, slots=True)
+class StoreOptions:
+    """For commands that read or write file data."""
+
+    heading: ClassVar[str] = "Object store"
+
+    store_timeout: Annotated[
+        str, typer.Option(metavar="DURATION", help="How long reads and writes wait for a store that fails.", show_default="10m")
+    ] = ""
+    upload_limit: Annotated[str, _limit("to")] = ""
+    download_limit: Annotated[str, _limit("from")] = ""
+
+    def overrides(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if value}
