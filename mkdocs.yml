@@ -88,6 +88,7 @@ nav:
           - concepts/grants.md
           - concepts/encryption.md
       - Speed:
+          - concepts/data-path.md
           - concepts/cache-groups.md
           - concepts/passthrough.md
       - Platforms:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
 from keelfs.cli.command import SettingOptions
 from keelfs.cli.credentials import KeyOptions, TlsOptions, TokenOptions
-from keelfs.cli.store_options import StoreOptions
+from keelfs.cli.store_options import DownloadOptions, StoreOptions
 
 
 class Runs(NamedTuple):
@@ -149,7 +149,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "client log": Runs("observe.requests.log"),
         "client bench": Runs("bench.bench"),
         "client upgrade": Runs("mount.upgrade"),
-        "client cache": Runs("cache.cache", (StoreOptions, *_TLS_TOKEN)),
+        "client cache": Runs("cache.cache", (DownloadOptions, *_TLS_TOKEN)),
         "client install-mount-helper": Runs("mount.install_mount_helper"),
         "fsck": Runs("fsck.fsck", _TLS_KEY, FsckExitCode.USAGE),
         "gc": Runs("gc.gc", _TLS),

@@ -26,3 +26,13 @@ class StoreOptions:
 
     def overrides(self) -> dict[str, Any]:
         return {name: value for name, value in asdict(self).items() if value}
+
+
+@dataclass(frozen=True, slots=True)
+class DownloadOptions:
+    """For a member of a cache group without a mount. It writes nothing, and its readers do the waiting."""
+
+    download_limit: Annotated[str, _limit("from")] = ""
+
+    def overrides(self) -> dict[str, Any]:
+        return {"download_limit": self.download_limit} if self.download_limit else {}

@@ -9,12 +9,12 @@ Each row imports only from the rows below it:
     files/                               its operations: names, attributes, open files, locks, listings
     data/, cache/                        reads and writes of file data; the caches of metadata
     group/                               blocks from the caches of other clients
-    blocks/                              the caches of blocks, in memory and on disk
+    blocks/                              the tiers that have blocks: memory, the disk cache, the store
     session/                             the session with the metadata service
     operations.py                        the interface that FUSE drivers call
     attr.py, volume_url.py               values
 
 A read goes from `FileIo.read` (files/file_io.py) to `Reader.read` (data/reader.py), which finds the blocks, and on to
-`BlockSource` (data/block_source.py). That tries memory and disk (blocks/), the cache group (group/), and then the store.
+`BlockSource` (data/block_source.py). That tries memory, and then the chain of tiers (blocks/tier.py).
 A cached stat ends in `Attributes.getattr` (files/attributes.py), a cached lookup in `Namespace.lookup` (files/namespace.py).
 """

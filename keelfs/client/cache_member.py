@@ -8,13 +8,13 @@ import os
 import signal
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.assembly import open_cache, open_store
-from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.session.certificate_watch import CertificateWatch
@@ -34,6 +34,7 @@ class CacheConfig:
     cache_dir: Path
     cache_bytes: int
     access: Access
+    store: StoreLimits = field(default_factory=StoreLimits)
 
 
 async def serve(config: CacheConfig, ready: Callable[[], None]) -> None:
@@ -64,7 +65,7 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     meta.events.attached.subscribe(lambda attachment: store.follow(attachment.settings))
     cache = open_cache(config.cache_dir, config.cache_bytes, meta)
     stack.callback(cache.close)
-    data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid)
+    data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid, store=config.store)
     group = CacheGroup(config.group, seed_of(config.cache_dir, ""), meta, store, data, cache, store.urls)
     stack.push_async_callback(group.close)
     await group.start()

@@ -56,8 +56,15 @@ _ROWS: Final[tuple[Metric[MountReport], ...]] = (
         lambda it: _from_zero(it.store_errors, STORE_OPERATIONS),
         ("operation",),
     ),
-    Metric("store_retries_total", "counter", "Store requests that were sent again after a failure.", lambda it: it.store_retries),
-    Metric("store_hedged_total", "counter", "Store requests that were sent again because they were late.", lambda it: it.store_hedged),
+    Metric(
+        "store_retries_total", "counter", "Store requests that were sent again after a failure.", lambda it: it.store_retries
+    ),
+    Metric(
+        "store_hedged_total",
+        "counter",
+        "Store requests that were sent again because they were late.",
+        lambda it: it.store_hedged,
+    ),
     Metric(
         "cache_hits_total",
         "counter",

@@ -286,7 +286,9 @@ async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictBucket,
             return
         await scene.urls.for_probe(writing=False)
         file.write(0, memoryview(b"data"), False)
-        s3.failures = [503]  # the object is stored, and the retry has another object key
+        s3.failures = [405]  # the object is stored, and the next flush encrypts it with another object key
+        with pytest.raises(FsError):
+            await file.flush()
         await file.flush()
         assert s3.presigned[-5:] == ["PUT", "PUT", "GET", "PUT", "GET"]
         file.write(0, memoryview(data), False)

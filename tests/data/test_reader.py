@@ -14,7 +14,7 @@ from local_slices import INO, LocalSlices
 from manual_threads import ManualClock, ManualThreads, pump
 
 from keelfs.base.errors import FsError
-from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.store_tier import READS_MAX
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
@@ -331,3 +331,13 @@ async def test_seek(world: World) -> None:
             await seek(100_000_006, os.SEEK_DATA)
         file.write(100_000_000, memoryview(b"y" * 10), False)
         await file.flush()
+
+
+async def test_uploads_and_downloads_keep_their_limits(world: World) -> None:
+    limits = StoreLimits(upload_bytes_per_s=BLOCK, download_bytes_per_s=BLOCK // 10)
+    world.settings = DataSettings("vol", block_bytes=BLOCK, buffer_bytes=60 * BLOCK, store=limits)
+    began_s = world.clock.time()
+    await world.fill()
+    assert world.clock.time() - began_s == pytest.approx(5, rel=0.01)
+    assert await _read(world.file(), 0, len(CONTENT)) == CONTENT
+    assert world.clock.time() - began_s == pytest.approx(55, rel=0.01)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,11 +45,32 @@ def started(code: str, path: Path) -> Iterator[subprocess.Popen[bytes]]:
         process.stdout.close()
 
 
+class Gate(Proxy):
+    """The store closes each connection after its answer, so it is enough to hold up the new ones."""
+
+    def __init__(self, target: int) -> None:
+        self._passes = threading.Event()
+        self._passes.set()
+        super().__init__(target)
+
+    def _serve(self, client: socket.socket, server: socket.socket) -> None:
+        self._passes.wait()
+        super()._serve(client, server)
+
+    @contextlib.contextmanager
+    def hanging(self) -> Iterator[None]:
+        self._passes.clear()
+        try:
+            yield
+        finally:
+            self._passes.set()
+
+
 @pytest.fixture(scope="module")
-def site(module_home: Path, moto: int) -> Iterator[tuple[Cluster, Proxy]]:
+def site(module_home: Path, moto: int) -> Iterator[tuple[Cluster, Gate]]:
     """Without leases, so that a close waits for the store."""
     with (
-        Proxy(moto) as proxy,
+        Gate(moto) as proxy,
         contextlib.closing(Bucket(moto, proxy.port)) as bucket,
         Cluster(module_home, store=bucket.url, env=bucket.env) as cluster,
     ):
@@ -59,22 +82,11 @@ def site(module_home: Path, moto: int) -> Iterator[tuple[Cluster, Proxy]]:
         yield cluster, proxy
 
 
-@contextlib.contextmanager
-def hanging(proxy: Proxy) -> Iterator[None]:
-    proxy.muted = True
-    try:
-        yield
-    finally:
-        proxy.off()
-        proxy.muted = False
-        proxy.on()
-
-
-def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Proxy]) -> None:
+def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Gate]) -> None:
     cluster, proxy = site
     top = cluster.mountpoint
     assert (top / "cached").read_bytes() == DATA
-    with hanging(proxy), contextlib.ExitStack() as stack:
+    with proxy.hanging(), contextlib.ExitStack() as stack:
         processes = {}
         for name, code in PROGRAMS.items():
             waiting = report_of(top).requests_waiting
@@ -90,13 +102,27 @@ def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Proxy])
     wait_for(lambda: (cluster.home / "writer/writer").read_bytes() == bytes(1 << 20), "the killed writer's data", every_s=0.1)
 
 
-def test_a_close_on_exec_that_waits_does_not_stop_the_mount(site: tuple[Cluster, Proxy]) -> None:
+def test_a_close_on_exec_that_waits_does_not_stop_the_mount(site: tuple[Cluster, Gate]) -> None:
     """The mount looked whether the program was killed, and waited for a lock that execve(2) held."""
     cluster, proxy = site
     top = cluster.mountpoint
     code = "os.write(opened(os.O_WRONLY | os.O_CREAT), bytes(1 << 20)); os.execlp('true', 'true')"
     with contextlib.ExitStack() as stack:
-        with hanging(proxy):
+        with proxy.hanging():
             process = stack.enter_context(started(code, top / "executes"))
             wait_for(lambda: report_of(top).longest_wait_ms > 2500, "two checks of the program", every_s=0.2)
         assert process.wait(DEADLINE_S) == 0
+
+
+def test_the_timeout_ends_a_read_and_the_next_one_works(site: tuple[Cluster, Gate]) -> None:
+    cluster, proxy = site
+    path = cluster.mount("impatient", "--store-timeout", "1s") / "cached"
+    with proxy.hanging(), pytest.raises(OSError, match="Input/output error"):
+        path.read_bytes()
+    assert "has not answered for 1 s" in cluster.log("impatient")
+
+    def read() -> bytes | None:
+        with contextlib.suppress(OSError):  # a busy machine may need more than the second
+            return path.read_bytes()
+
+    assert wait_for(read) == DATA

@@ -35,5 +35,12 @@ def cache(
         volume, group = VolumeUrl.parse(url), options.group()
         if group is None or not options.limit_bytes():
             raise ClientError("give --cache-group NAME, and a --cache-size above 0", exit_code=ExitCode.USAGE)
-        config = CacheConfig(volume, group, options.directory(), options.limit_bytes(), defaults.access(volume.addresses))
+        config = CacheConfig(
+            volume,
+            group,
+            options.directory(),
+            options.limit_bytes(),
+            defaults.access(volume.addresses),
+            defaults.store_limits(),
+        )
         uvloop.run(serve(config, ready.tell))

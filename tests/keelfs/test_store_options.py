@@ -1,0 +1,71 @@
+"""The store's timeout and the limits of bandwidth reach the data path from every way of starting a client."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from keelfs.api.options import config_of
+from keelfs.cli.main import make_app
+from keelfs.cli.mount_helper import translate
+from keelfs.client.blocks.settings import StoreLimits
+from keelfs.config.settings import override
+from keelfs.csi.mount_options import Options
+
+URL = "keel://127.0.0.1:1/vol"
+FLAGS = ["--store-timeout=90s", "--upload-limit=1MiB", "--download-limit=2MiB"]
+LIMITS = StoreLimits(90, 1 << 20, 2 << 20)
+
+
+class Reached(BaseException):
+    """Carries a command's configuration out of it."""
+
+
+@pytest.fixture(autouse=True)
+def no_overrides() -> Iterator[None]:
+    yield
+    override({})
+
+
+@pytest.mark.parametrize(
+    ("words", "user"),
+    [
+        (["mount", URL, "/nowhere", *FLAGS], "keelfs.cli.commands.mount._run_recorded"),
+        (["import", "s3://bucket?region=r", URL, *FLAGS], "keelfs.transfer.running._connect_and_run"),
+        (["export", URL, "s3://bucket?region=r", *FLAGS], "keelfs.transfer.running._connect_and_run"),
+        (["gateway", "s3", URL, "--keys=k", "--listen=127.0.0.1:0", *FLAGS], "keelfs.gateway.running._assemble"),
+        (["client", "cache", URL, "--cache-group=g", FLAGS[2]], "keelfs.client.cache_member.serve"),
+    ],
+)
+def test_the_options_of_commands(monkeypatch: pytest.MonkeyPatch, words: list[str], user: str) -> None:
+    def reached(*arguments: Any, **named: Any) -> None:
+        raise Reached(*(one.store for one in arguments if hasattr(one, "store")))
+
+    monkeypatch.setattr(user, reached)
+    monkeypatch.setattr("logging.basicConfig", lambda **_: None)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    with pytest.raises(Reached) as caught:
+        CliRunner().invoke(make_app(words), words, catch_exceptions=False)
+    assert caught.value.args == (LIMITS if FLAGS[0] in words else StoreLimits(download_bytes_per_s=2 << 20),)
+
+
+def test_the_options_of_the_python_api_outrank_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert config_of(URL, {}).store == StoreLimits()
+    monkeypatch.setenv("KEELFS_UPLOAD_LIMIT", "1MiB")
+    monkeypatch.setenv("KEELFS_STORE_TIMEOUT", "1h")
+    assert config_of(URL, {"store_timeout": 90, "download_limit": "2MiB"}).store == LIMITS
+
+
+@pytest.mark.parametrize(("name", "value"), [("store_timeout", 0), ("store_timeout", "soon"), ("upload_limit", "1Gbit")])
+def test_a_wrong_value_is_named(name: str, value: object) -> None:
+    with pytest.raises(ValueError, match=name):
+        config_of(URL, {name: value})
+
+
+def test_the_options_of_fstab_and_kubernetes() -> None:
+    options = "store_timeout=90s,upload_limit=1MiB,download_limit=2MiB"
+    assert translate(options).arguments == Options.parse([options]).arguments() == FLAGS
