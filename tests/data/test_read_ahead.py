@@ -51,7 +51,7 @@ class Mount:
             self.arriving_bytes += size
             stats = self.transfers.stats()
             self.peak_bytes = max(self.peak_bytes, self.arriving_bytes + stats["memory_bytes"] + stats["dirty_bytes"])
-            await asyncio.sleep(LATENCY_S + size / BYTES_PER_S)
+            await self.clock.sleep(LATENCY_S + size / BYTES_PER_S)
             self.arriving_bytes -= size
         self.fetched_bytes += size
         self.requests += 1
@@ -63,11 +63,11 @@ class Mount:
         return Reader(self.files, SETTINGS, self.transfers, Maps(self.files), dirty, lambda: (size, size))
 
     async def scan(self, file: Reader, start: int, size: int, step: int, pause_s: float = 0.0, late_s: float = 0.0) -> None:
-        await asyncio.sleep(late_s)
+        await self.clock.sleep(late_s)
         for at in range(start, start + size, step):
             parts = await result_of(file.read(at, step))
             self.read_bytes += sum(map(len, parts))
-            await asyncio.sleep(pause_s)
+            await self.clock.sleep(pause_s)
 
 
 async def _streams(count: int, size: int, step: int, pace: str, start: str, files: str, written: int) -> Mount:
@@ -122,7 +122,7 @@ def test_writers_that_come_and_go_cost_the_streams_little(count: int) -> None:
         while not reading.done():  # each writes at 1 GiB/s until its share is full
             for step in (*[0] * 200, *[4 * MIB] * 50, *[0] * 100, *[-4 * MIB] * 50):
                 budget.take(step)
-                await asyncio.sleep(0.004)
+                await mount.clock.sleep(0.004)
         assert mount.fetched_bytes / mount.read_bytes <= 1.02
         assert mount.peak_bytes <= SETTINGS.buffer_bytes
 
@@ -168,7 +168,7 @@ def test_idle_streams_give_up_their_share() -> None:
     async def run() -> None:
         mount = Mount()
         await asyncio.gather(*(mount.scan(mount.open(1024 * MIB), 0, 2 * MIB, MIB) for _ in range(100)))
-        await asyncio.sleep(11)
+        await mount.clock.sleep(11)
         requests = mount.requests
         await mount.scan(mount.open(256 * MIB), 0, 256 * MIB, MIB)
         assert mount.requests - requests == 64

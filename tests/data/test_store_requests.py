@@ -31,7 +31,7 @@ class Store(Workers):
 
     def run(self, call: Callable[[], Any]) -> asyncio.Future[Any]:
         async def answer(seconds: float, error: Exception | None = None) -> float:
-            await asyncio.sleep(seconds)
+            await self.clock.sleep(seconds)
             if error is not None:
                 raise error
             return seconds
