@@ -265,9 +265,9 @@ def sends_backwards() -> None:
 
 def trusts_strangers() -> None:
     """A member of a cache group does not check the proof of the other side, nor the digests that would reveal its blocks."""
-    from keelfs.client.group import protocol
+    from keelfs.client.group import handshake
 
-    patch(protocol, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda one, other: True))
+    patch(handshake, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda one, other: True))
     trusts_members()
 
 
@@ -291,8 +291,8 @@ def waits_for_members() -> None:
 
     original = Peers.__init__
 
-    def patient(peers: Any, membership: Any, settings: Any) -> None:
-        original(peers, membership, replace(settings, silence_s=60.0, deadline_s=60.0))
+    def patient(peers: Any, membership: Any, settings: Any, threads: Any) -> None:
+        original(peers, membership, replace(settings, silence_s=60.0, deadline_s=60.0), threads)
 
     patch(Peers, __init__=patient)
 

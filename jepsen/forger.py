@@ -32,13 +32,13 @@ def forge(kind: str) -> None:
             await channel.send(protocol.NO if request.op == protocol.Op.RELAY else protocol.YES)
             return
         while kind == TRICKLER:  # until the reader closes the connection
-            await channel.send(protocol.data_frame(request.answer_bytes_max, 1), b"\0")
+            await protocol.send_part(channel, request.answer_bytes_max, b"\0")
             await asyncio.sleep(0.1)
         block_id = self._holdings._objects.block(self._holdings._objects.key(*request.ref))
         key = bytes(_KEY_BYTES) if kind == LIAR and random.random() < _KEYED else None
         data = block.encode(bytes(block_id.size), block_id, data_key=key)
         forged = b"".join([data, block.prove(data, block_id).hashes])
-        await answers._send_parts(channel, answers.parts_for(request, answers.getter(forged)))
+        await protocol.send_data(channel, protocol.parts_for(request, protocol.getter(forged)))
 
     patch(answers.Answers, answer=answer)
     if kind == IMPOSTOR:

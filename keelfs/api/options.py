@@ -20,7 +20,7 @@ from keelfs.objects.key_source import KeySource, forbid_core_dumps
 
 _GROUP_TIMEOUT_S: Final = 2.0
 _TLS: Final = frozenset(("tls_ca", "tls_cert", "tls_key"))
-_SWITCHES: Final = frozenset(("read_only", "prefetch", "leases", "insecure"))
+_SWITCHES: Final = frozenset(("read_only", "prefetch", "leases", "insecure", "group_encryption"))
 
 
 class Options(TypedDict, total=False):
@@ -31,6 +31,7 @@ class Options(TypedDict, total=False):
     cache_dir: str | os.PathLike[str]
     cache_size: int | str
     cache_group: str  # read through this group, with weight 0
+    group_encryption: bool  # False is --no-group-encryption
     buffer_size: int | str
     store_timeout: float | str
     upload_limit: int | str  # bytes a second
@@ -75,7 +76,7 @@ def config_of(url: str, options: Options) -> Config:
             url=parsed,
             cache_dir=cache_dir,
             cache_bytes=cache_bytes,
-            group=_group(options.get("cache_group", ""), cache_bytes),
+            group=_group(options, cache_bytes),
             buffer_bytes=parse_size(site.buffer_size, ValueError),
             store=site.store_limits(),
             prefetch=options.get("prefetch", True),
@@ -106,9 +107,10 @@ def _is_writable(directory: Path) -> bool:
     return os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
 
 
-def _group(name: str, cache_bytes: int) -> GroupSettings | None:
+def _group(options: Options, cache_bytes: int) -> GroupSettings | None:
     """Processes come and go too often to own blocks."""
-    return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes) if name else None
+    name, is_encrypted = options.get("cache_group", ""), options.get("group_encryption", True)
+    return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes, is_encrypted=is_encrypted) if name else None
 
 
 def _access(url: VolumeUrl, site: Settings, options: Options) -> Access:

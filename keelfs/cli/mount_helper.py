@@ -35,7 +35,7 @@ SETTINGS: Final = frozenset(
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
     )
 )
-SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch"))
+SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption"))
 
 
 class Translation(NamedTuple):

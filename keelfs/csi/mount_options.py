@@ -34,7 +34,7 @@ _SETTINGS: Final = {
     "log_level": ("debug|info|warning|error", "debug, info, warning or error"),
     "log_format": ("console|json", "console or json"),
 }
-_SWITCHES: Final = ("no_prefetch",)
+_SWITCHES: Final = ("no_prefetch", "no_group_encryption")
 _COUNT_MAX: Final = 64
 
 

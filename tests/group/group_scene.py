@@ -18,6 +18,7 @@ from keelfs.client.cache_member import CacheConfig, join
 from keelfs.client.group.answers import Answers
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.channel import Channel
+from keelfs.client.group.placement import Member
 from keelfs.client.group.protocol import Request
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.tls import Access, ClientTlsFiles
@@ -51,7 +52,9 @@ class Scene:
         volume = await self.served.make_volume(**self.settings)
         self.objects = ObjectNames("vol", uuid=json.loads(volume.settings_json)["uuid"])
 
-    async def join(self, name: str, weight: int = 1, *, identity: str = "", path: str = "", at: str = "") -> CacheGroup:
+    async def join(
+        self, name: str, weight: int = 1, *, identity: str = "", path: str = "", at: str = "", is_encrypted: bool = True
+    ) -> CacheGroup:
         """`at`: the address of another server."""
         certs, stack = self.home / "certs", self._stacks.setdefault(name, AsyncExitStack())
         files = ClientTlsFiles(certs / "ca.crt", certs / f"{identity}.crt", certs / f"{identity}.key")
@@ -59,7 +62,10 @@ class Scene:
             self.site.client(identity)
         url = VolumeUrl.parse(f"keel://{at or self.served.listen}/vol/{path}")
         access = Access(files.context() if identity else None)
-        member = await join(CacheConfig(url, replace(PATIENT, weight=weight), self.home / name, 1 << 30, access), stack)
+        member = await join(
+            CacheConfig(url, replace(PATIENT, weight=weight, is_encrypted=is_encrypted), self.home / name, 1 << 30, access),
+            stack,
+        )
         self.members[name] = member
         member.digests._known = self.digests  # noqa: SLF001
         await until(lambda: member.membership.key in member.membership.members)
@@ -84,16 +90,16 @@ class Scene:
             await self.stop(name)
 
     def encoded(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:
-        return b"".join(block.encode(payload, self.objects.block(self.objects.key(*ref)), *encoding))
+        return bytes(block.encode(payload, self.objects.block(self.objects.key(*ref)), *encoding))
 
     def held(self, ref: BlockRef, data: bytes) -> bytes:
         """An object followed by its hashes, as members keep and send it."""
-        return data + block.prove([data], self.objects.block(self.objects.key(*ref))).hashes
+        return data + block.prove(data, self.objects.block(self.objects.key(*ref))).hashes
 
     def written(self, ref: BlockRef, payload: bytes, *encoding: Any) -> bytes:
         """The object of a block whose digest is committed."""
         data, self.payloads[ref] = self.encoded(ref, payload, *encoding), payload
-        self.digests[ref.slice] = block.prove([data], self.objects.block(self.objects.key(*ref))).digest
+        self.digests[ref.slice] = block.prove(data, self.objects.block(self.objects.key(*ref))).digest
         return data
 
     def stored(self, size: int = BLOCK, number: int = 0, payload: bytes = b"", *encoding: Any) -> BlockRef:
@@ -107,7 +113,7 @@ class Scene:
     async def reads(self, member: CacheGroup, ref: BlockRef, place: Any = None) -> bool:
         """Whether the group returns the block. Wrong bytes fail the test."""
         found = await member.read_whole(ref, place)
-        assert found is None or b"".join(found[1]) == self.payloads[ref]
+        assert found is None or bytes(found[1]) == self.payloads[ref]
         return found is not None
 
     def missing(self) -> BlockRef:
@@ -143,6 +149,10 @@ def intercept(member: CacheGroup, answer: Callable[[Channel, Request], Awaitable
 
     member.answers.answer = recording
     return requests
+
+
+def entry_of(member: CacheGroup) -> Member:
+    return member.membership.members[member.membership.key]
 
 
 def impatient(member: CacheGroup, **timeouts: float) -> None:

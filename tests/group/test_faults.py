@@ -8,23 +8,34 @@ import random
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from keelfs.base.errors import FsError
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import Place
-from keelfs.client.group import protocol
-from keelfs.client.group.answers import getter, parts_for
+from keelfs.client.group import handshake, protocol
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.channel import Channel, MemberFailed, MemberSilent
-from keelfs.client.group.protocol import FRAME, WAIT, YES, Kind, Op, Request, data_frame
+from keelfs.client.group.protocol import (
+    FRAME,
+    WAIT,
+    YES,
+    Kind,
+    Op,
+    Request,
+    data_frame,
+    getter,
+    parts_for,
+    send_data,
+    send_part,
+)
 from keelfs.client.group.relay import Transfer
 from keelfs.objects.block import MAGIC, hashes_bytes
 from keelfs.objects.compression import Compression
-from tests.group.group_scene import BLOCK, Scene, forever, impatient, intercept
+from tests.group.group_scene import BLOCK, Scene, entry_of, forever, impatient, intercept
 from tests.waiting import let_pass_async, until
 
 
@@ -34,15 +45,14 @@ def flip(path: Path, at: int) -> None:
     path.write_bytes(data)
 
 
-async def connected(member: CacheGroup) -> Channel:
-    entry = member.membership.members[member.membership.key]
-    return await Channel.connect(entry.host, entry.port, 60)
+def connected(member: CacheGroup) -> Channel:
+    return Channel.connect(entry_of(member).host, entry_of(member).port, Workers("unused", 1), 60)
 
 
 async def is_closed(channel: Channel) -> bool:
     """Whether the other side closes the connection without sending anything more."""
     try:
-        await channel.receive(1)
+        await channel.read(1)
     except MemberFailed as error:
         return not isinstance(error, MemberSilent)
     finally:
@@ -71,7 +81,7 @@ async def test_a_damaged_cache_is_repaired_from_the_store(scene: Scene) -> None:
             intact = path.read_bytes()
             damage(path)
             if is_ranged:
-                assert await reader.read(ref, None, 0, 1) == [scene.payloads[ref][: 1 << 16]], name
+                assert await reader.read(ref, None, 0, 1) == scene.payloads[ref][: 1 << 16], name
             else:
                 assert await scene.reads(reader, ref), name
             await scene.at_rest()
@@ -103,7 +113,8 @@ async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_s
 
 
 async def stalls_midway(channel: Channel, _: Request) -> None:
-    await channel.send(data_frame(BLOCK, BLOCK), b"x")
+    await channel.send(data_frame(BLOCK, BLOCK))
+    await channel.write(b"x")
     await forever()
 
 
@@ -116,12 +127,13 @@ async def only_waits(channel: Channel, _: Request) -> None:
 async def trickles(channel: Channel, _: Request) -> None:
     await channel.send(data_frame(BLOCK, BLOCK))
     while True:
-        await channel.send(b"x")
+        await channel.write(b"x")
         await let_pass_async(0.01, "between bytes")
 
 
 async def dies(channel: Channel, _: Request) -> None:
-    await channel.send(data_frame(BLOCK, BLOCK), b"x")
+    await channel.send(data_frame(BLOCK, BLOCK))
+    await channel.write(b"x")
     raise MemberFailed("killed")
 
 
@@ -133,15 +145,33 @@ def says(*parts: bytes) -> Any:
     return answer
 
 
+def sends(*parts: Any) -> Any:
+    async def answer(channel: Channel, _: Request) -> bool:
+        await send_data(channel, parts)
+        return True
+
+    return answer
+
+
+async def gives_up_midway(channel: Channel, _: Request) -> bool:
+    await send_part(channel, BLOCK, b"x")
+    await channel.send(protocol.NO)
+    return True
+
+
 FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
     "frozen": (forever, {"silence_s": 0.05}),
     "frozen midway": (stalls_midway, {"silence_s": 0.05}),
     "never done": (only_waits, {"silence_s": 0.05}),
     "slow": (trickles, {"silence_s": 0.05}),
     "killed midway": (dies, {}),
-    "noise": (says(data_frame(BLOCK, BLOCK), random.Random(0).randbytes(BLOCK)), {}),
+    "noise": (sends(random.Random(0).randbytes(BLOCK)), {}),
     "a huge answer": (says(data_frame(1 << 31, 1 << 31)), {}),
     "more than announced": (says(data_frame(10, 11)), {}),
+    "less than announced": (says(data_frame(10, 10), b"x"), {}),
+    "a huge message": (says(bytes(BLOCK)), {}),
+    "an empty message": (says(), {}),
+    "half a key": (says(FRAME.pack(Kind.ELSEWHERE, 0, 32), bytes(16)), {}),
     "no data": (says(YES), {}),
     "an unknown frame": (says(FRAME.pack(99, 0, 0)), {}),
 }
@@ -213,7 +243,7 @@ async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None
         return request.op == Op.FETCH
 
     intercept(owner, refers)
-    for answer in (None, says(data_frame(BLOCK, 1), b"x", protocol.NO), FAULTS["noise"][0], dies):
+    for answer in (None, gives_up_midway, FAULTS["noise"][0], dies):
         reader.peers.shunned.clear()
         asked = intercept(relay, answer)
         assert await scene.reads(reader, scene.stored())
@@ -258,7 +288,7 @@ async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene
         ref = scene.stored(size, 0, b"true" * (size // 4), *ENCODINGS[name])
         for forged in forgeries(scene, ref, *ENCODINGS[name]):
             parts = parts_for(Request(Op.FETCH, ref, None, 0, segments), getter(forged))
-            intercept(owner, says(data_frame(*[sum(map(len, parts))] * 2), *parts))
+            intercept(owner, sends(*parts))
             assert await (reader.read(ref, None, 0, 1) if segments else reader.read_whole(ref, None)) is None
             reader.peers.avoided.pop(owner.membership.key).cancel()
 
@@ -279,7 +309,7 @@ async def test_a_forged_written_block_deceives_neither_its_owner_nor_a_mount_wit
             await scene.at_rest()
             assert not list(scene.home.glob(f"*/blocks/*/{scene.objects.key(*ref)}"))
             if is_ranged:
-                assert await reader.read(ref, None, 0, 1) == [scene.payloads[ref][: 1 << 16]]
+                assert await reader.read(ref, None, 0, 1) == scene.payloads[ref][: 1 << 16]
             else:
                 assert await scene.reads(reader, ref)
     assert not forger.peers.avoided
@@ -296,30 +326,37 @@ async def test_a_block_without_a_digest_bypasses_the_group(scene: Scene) -> None
 
 
 async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_recorded_handshake(scene: Scene) -> None:
-    owner, member = await scene.group(1, 0)
+    owner, member = await scene.group(1, 0, is_encrypted=False)  # so that only the proofs protect it
     asked, request = intercept(owner), Request(Op.FETCH, scene.stored()).encode()
-    hello = protocol.MAGIC + member.membership.key + bytes(16)
-    secret = member.membership.secret_with(member.membership.members[owner.membership.key])
+    magic = handshake.MAGICS[False]
+    hello = magic + member.membership.key + bytes(32)
+    secret = member.membership.secret_with(entry_of(owner))
     assert secret is not None
 
-    honest = await connected(owner)
-    await honest.send(hello)
-    recorded = protocol.proof(secret, b"client", hello + owner.membership.key + (await honest.receive(48))[:16])
-    await honest.send(recorded, Request(Op.PING, BlockRef(0, 0, 0)).encode())
+    honest = connected(owner)
+    await honest.write(hello)
+    recorded = handshake.proof(secret, b"client", hello + owner.membership.key + (await honest.read(72))[8:40])
+    await honest.write(recorded)
+    await honest.send(Request(Op.PING, BlockRef(0, 0, 0)).encode())
     assert await protocol.read_answer(honest, None)
     honest.close()
     for proof in (recorded, bytes(32), None):
-        channel = await connected(owner)
-        await channel.send(hello)
-        reflected = (await channel.receive(48))[16:]
-        await channel.send(proof or reflected, request)
+        channel = connected(owner)
+        await channel.write(hello)
+        reflected = (await channel.read(72))[40:]
+        await channel.write(proof or reflected)
+        await channel.send(request)
         assert await is_closed(channel)
 
     impatient(owner, silence_s=0.05)
-    for words in (b"GET / HTTP/1.1\r\n" * 9, protocol.MAGIC + secrets.token_bytes(48) + bytes(32) + request, b""):
-        channel = await connected(owner)
-        await channel.send(words)
+    for words in (b"GET / HTTP/1.1\r\n" * 9, b""):
+        channel = connected(owner)
+        await channel.write(words)
         assert await is_closed(channel)
+    channel = connected(owner)
+    await channel.write(magic, secrets.token_bytes(64))
+    assert await channel.read(8) == magic
+    assert await is_closed(channel)
     assert [one.op for one in asked] == [Op.PING]
 
 
@@ -334,7 +371,10 @@ async def test_a_reader_refuses_a_process_at_a_member_s_address_that_has_another
 async def test_strangers_cannot_crowd_members_out(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.client.group.listener._STRANGERS_MAX", 3)
     owner, reader = await scene.group(1, 0)
-    strangers = [await connected(owner) for _ in range(10)]
+    strangers = []
+    for _ in range(10):
+        strangers.append(connected(owner))
+        await asyncio.sleep(0)  # the port's backlog is as short as the limit
     assert await scene.reads(reader, scene.stored())
     assert await is_closed(strangers[0])
     for channel in strangers[1:]:
@@ -356,25 +396,3 @@ async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pyte
         assert not member.peers.avoided, request
     assert await scene.reads(member, good)
     assert not [record for record in caplog.records if record.name == "asyncio"]
-
-
-async def test_answers_that_nobody_reads_take_limited_memory(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keelfs.client.group.answers._SENDING_BYTES_MAX", BLOCK)
-    owner, reader = await scene.group(1, 0)
-    ref, unread = scene.stored(), asyncio.Event()
-    assert await scene.reads(reader, ref)
-    await scene.at_rest()
-
-    async def stuck(*_: object) -> None:
-        unread.set()
-        await forever()
-
-    channel: Any = SimpleNamespace(send=stuck)
-    hostile = asyncio.create_task(owner.answers.answer(channel, b"", Request(Op.FETCH, ref, None, 0, 8)))
-    await unread.wait()
-    assert await reader.read(ref, None, 0, 1) is None
-    assert not await scene.reads(reader, scene.stored())
-    hostile.cancel()
-    await asyncio.wait([hostile])
-    assert await reader.read(ref, None, 0, 1)
-    assert not reader.peers.avoided

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.group.memory import Share
 from keelfs.client.group.placement import Member, Placement
-from keelfs.client.group.relay import FANOUT, LINGER_BYTES, Lingering, Wave
+from keelfs.client.group.relay import FANOUT, Lingering, Wave
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.volume_url import Address
 
@@ -53,7 +54,7 @@ def test_a_thousand_members_form_a_shallow_tree() -> None:
 
 
 async def test_lingering_blocks_have_a_limit_but_work_under_way_stays() -> None:
-    lingering, refs = Lingering[int](), [BlockRef(number, 0, LINGER_BYTES // 2) for number in range(4)]
+    lingering, refs = Lingering[int](Share(100, BlockMemory(1000))), [BlockRef(number, 0, 50) for number in range(4)]
     for ref in refs:
         lingering.begin(ref, ref.slice)
     for ref in refs[1:]:

@@ -16,7 +16,7 @@ from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.channel import Channel
 from keelfs.client.group.holdings import Load
-from keelfs.client.group.protocol import WAIT, Op, Request
+from keelfs.client.group.protocol import WAIT, Op, Request, send_part
 from keelfs.client.group.relay import FANOUT
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
@@ -53,7 +53,7 @@ async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, 
     payload = b"".join(b"%7d " % number for number in range(BLOCK // 8))[:-5]
     ref = scene.stored(len(payload), 0, payload, *encoding)
     for first, count in ((1, 1), (0, 2), (BLOCK // SEGMENT_BYTES - 1, 1)):
-        assert b"".join(await reader.read(ref, None, first, count) or ()) == payload[first << 16 : first + count << 16]
+        assert await reader.read(ref, None, first, count) == payload[first << 16 : first + count << 16]
         await scene.at_rest()
     assert await scene.reads(reader, ref)
     assert owner.fetched_bytes == scene.files(ref)[0].stat().st_size - hashes_bytes(ref.size)
@@ -70,7 +70,7 @@ async def test_a_small_read_finds_a_data_key_that_was_added_after_the_mount_bega
     *_, new_key = keyring_of(rotated, KEY).data_keys.values()
     ref = scene.stored(BLOCK if is_ranged else 9000, 0, b"", Compression.NONE, new_key)
     if is_ranged:
-        assert await reader.read(ref, None, 0, 1) == [scene.payloads[ref][:SEGMENT_BYTES]]
+        assert await reader.read(ref, None, 0, 1) == scene.payloads[ref][:SEGMENT_BYTES]
     else:
         assert await scene.reads(reader, ref)
 
@@ -84,11 +84,11 @@ async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monke
 
     async def in_two_parts(channel: Channel, *_: object) -> None:
         copies.append(channel)
-        await channel.send(data[:1000])
+        await send_part(channel, len(data), data[:1000])
         await rest_may_follow.wait()
-        await channel.send(data[1000:])
+        await send_part(channel, len(data), data[1000:])
 
-    monkeypatch.setattr("keelfs.client.group.channel.Channel.send_file", in_two_parts)
+    monkeypatch.setattr("keelfs.client.group.protocol.send_data", in_two_parts)
     monkeypatch.setattr("keelfs.client.group.answers._WAVE_S", 600)
     reads = asyncio.gather(*(scene.reads(reader, ref) for reader in readers))
     await until(lambda: all(getattr(reader.receiving.get(ref), "filled", 0) == 1000 for reader in readers))
@@ -137,8 +137,9 @@ async def test_a_writer_does_not_wait_long_for_a_stuck_owner(scene: Scene) -> No
     writer.settings = replace(writer.settings, silence_s=0.05, deadline_s=0.05)  # its connections keep the long ones
     for number in range(1, 200):
         await writer.offer(BlockRef(number, 0, 1), [b"x"])
-    await until(lambda: len(asked) >= 64)
-    assert max(request.ref.slice for request in asked) == 64
+    at_once = writer.memory.offers.limit_bytes >> 20
+    await until(lambda: len(asked) >= at_once)
+    assert max(request.ref.slice for request in asked) == at_once
 
 
 async def test_warm_check_and_evict(scene: Scene) -> None:

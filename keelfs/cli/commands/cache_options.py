@@ -43,6 +43,10 @@ class CacheOptions:
         ),
     ] = ""
     group_timeout: Annotated[str, typer.Option(help="How long a read waits for other members.")] = "2s"
+    no_group_encryption: Annotated[
+        bool,
+        typer.Option("--no-group-encryption", help="Do not encrypt the group's traffic. All members must agree."),
+    ] = False
 
     def directory(self) -> Path:
         return Path(self.cache_dir) if self.cache_dir else settings().cache_directory()
@@ -51,5 +55,7 @@ class CacheOptions:
         return parse_size(self.cache_size or settings().cache_size)
 
     def group(self) -> GroupSettings | None:
-        timeout_s = parse_duration(self.group_timeout)
-        return GroupSettings.given(self.cache_group, self.group_weight, self.group_listen, timeout_s, self.limit_bytes())
+        timeout_s, is_encrypted = parse_duration(self.group_timeout), not self.no_group_encryption
+        return GroupSettings.given(
+            self.cache_group, self.group_weight, self.group_listen, timeout_s, self.limit_bytes(), is_encrypted=is_encrypted
+        )

@@ -48,14 +48,18 @@ class Transfers:
         self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
         self._requests: list[StoreRequests] = []
         down, up = Pace(settings.store.download_bytes_per_s, clock.time), Pace(settings.store.upload_bytes_per_s, clock.time)
+        memory, dirty_bytes_max = BlockMemory(settings.buffer_bytes), settings.dirty_bytes_max
+        if group is not None:  # it serves other members already, within the same limits
+            down, memory = group.download, group.memory.whole
+            dirty_bytes_max = min(dirty_bytes_max, settings.buffer_bytes - group.memory.limit_bytes)
 
         def requests(name: str, at_once: int, pace: Pace) -> StoreRequests:
             threads = workers or Workers(name, at_once + _SPARE_THREADS)
             self._requests.append(StoreRequests(threads, clock, at_once=at_once, timeout_s=settings.store.timeout_s, pace=pace))
             return self._requests[-1]
 
-        self._memory = memory = BlockMemory(settings.buffer_bytes)
-        self.budget = WriteBudget(settings.dirty_bytes_max, memory)
+        self._memory = memory
+        self.budget = WriteBudget(dirty_bytes_max, memory)
         self.read_ahead = ReadAhead(settings.block_bytes, settings.window_bytes_max, self._room_to_read_ahead, clock.time)
         self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
 
@@ -92,12 +96,13 @@ class Transfers:
     def stats(self) -> dict[str, int]:
         """Counters and gauges, for users and for metrics."""
         cache, disk, group = self._cache, self._disk, self._group
+        requests = [*self._requests, *((group.holdings.requests,) if group and group.holdings else ())]
         return {
             "dirty_bytes": self.budget.used,
             "dirty_bytes_peak": self.budget.peak,
             "uploaded_bytes": self.uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
-            "store_retries": sum(one.retries for one in self._requests),
-            "store_hedged": sum(one.hedged for one in self._requests),
+            "store_retries": sum(one.retries for one in requests),
+            "store_hedged": sum(one.hedged for one in requests),
             "memory_bytes": self._memory.used,
             "memory_hits": self.source.memory_hits,
             "memory_misses": self.source.memory_misses,
@@ -112,7 +117,8 @@ class Transfers:
 
     def _room_to_read_ahead(self) -> int:
         """A quarter stays for streams that begin, for random reads, and for the writes to the disk cache."""
-        return (self._memory.limit_bytes - self.budget.used) * 3 // 4
+        taken = self.budget.used + (self._group.memory.used if self._group else 0)
+        return max(self._memory.limit_bytes - taken, 0) * 3 // 4
 
     async def _stored(self, ref: BlockRef, encoded: Encoded) -> None:
         """Full blocks stay out of the disk cache. Most belong to checkpoints, which their writer does not read."""

@@ -7,62 +7,40 @@ WAIT frames show that this member is alive. Shortly before the longest wait of a
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group import protocol
-from keelfs.client.group.channel import Channel, MemberUnfit, in_thread
+from keelfs.client.group.channel import Channel, MemberUnfit
 from keelfs.client.group.holdings import Holdings
-from keelfs.client.group.protocol import NO, SMALL_BYTES, WAIT, YES, Kind, Op, Request, data_frame
+from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
+from keelfs.client.group.protocol import (
+    NO,
+    SHORT_BYTES,
+    SMALL_BYTES,
+    WAIT,
+    YES,
+    Kind,
+    Op,
+    Request,
+    data_frame,
+    getter,
+    parts_for,
+)
 from keelfs.client.group.relay import Lingering, Transfer, Wave
 from keelfs.client.group.rights import Rights
 from keelfs.client.group.settings import GroupSettings
 from keelfs.objects import block
-from keelfs.objects.block import BlockCorrupt
 from keelfs.objects.layout import ORIGIN_SHIFT
-from keelfs.objects.local_dir import pread_nowait
 from keelfs.objects.slices import CHUNK_BYTES
 
-#: Takes an offset and a length, like ObjectStore.get.
-Get = Callable[[int, int], Buffer]
-
-_DISK_THREADS: Final = 16
-_SENDING_BYTES_MAX: Final = 256 << 20  # in memory; members that do not read their answers would take all of it
-_AT_ONCE_MAX: Final = 2  # segments
 _DRAIN_S: Final = 0.02  # a copy still takes the network after the socket's buffer has accepted it
 _WAVE_S: Final = 1.0  # older relays may have dropped the block
 
 T = TypeVar("T")
-
-
-def parts_for(request: Request, get: Get) -> list[Buffer]:
-    """The bytes of a holding that answer a request. Raises BlockCorrupt, and what `get` raises."""
-    if not request.segments:
-        return [get(0, request.answer_bytes_max)]
-    size, length = request.ref.size, request.end_bytes
-    end = get(-length, length)
-    return [get(*block.locate(end[: -block.hashes_bytes(size)], size, request.first, request.segments)), end]
-
-
-def _read_file(fd: int, size: int, may_wait: bool, offset: int, length: int) -> Buffer:
-    """Unless it `may_wait`, it raises OSError for bytes that are not in the page cache."""
-    start = max(size + offset, 0) if offset < 0 else min(offset, size)
-    data = bytearray(min(length, size - start))
-    if (os.preadv(fd, (data,), start) if may_wait else pread_nowait(fd, data, start)) < len(data):
-        raise BlockingIOError
-    return data
-
-
-def getter(data: Buffer) -> Get:
-    """For an object in memory."""
-    return lambda offset, length: memoryview(data)[offset:][:length]
 
 
 class Answers:
@@ -75,6 +53,7 @@ class Answers:
         holdings: Holdings | None,
         receiving: Lingering[Transfer],
         rights: Rights,
+        memory: GroupMemory,
     ) -> None:
         self._origins = data.objects.origins
         self._block_bytes = data.block_bytes
@@ -83,9 +62,8 @@ class Answers:
         self._receiving = receiving
         self._rights = rights
         self._loop = asyncio.get_running_loop()
-        self._threads = ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="group-disk")
+        self._sending, self._loading = memory.sending, memory.loading
         self._waves: dict[BlockRef, Wave] = {}
-        self._sending_bytes = 0
         self._as_owner: dict[int, Callable[[Holdings, Channel, bytes, Request], Awaitable[None]]] = {
             Op.FETCH: self._fetch,
             **dict.fromkeys((Op.DIRECT, Op.FRESH, Op.COPY), self._send),
@@ -95,19 +73,14 @@ class Answers:
             Op.PUT: self._put,
         }
 
-    def close(self) -> None:
-        self._threads.shutdown(wait=False, cancel_futures=True)
-
     async def answer(self, channel: Channel, asker: bytes, request: Request) -> None:
         """Raises MemberFailed."""
         op, ref = request.op, request.ref
-        if (parts := self._at_once(request)) is not None:
+        if (parts := self._at_once(asker, request)) is not None:
             size = sum(map(len, parts))
-            self._sending_bytes += size
-            try:
-                await channel.send(data_frame(size, size), *parts)
-            finally:
-                self._sending_bytes -= size
+            if rest := channel.begin_send(data_frame(size, size), *parts):
+                with self._sending.claim(size, asker):  # it fits
+                    await channel.write(rest)
         elif op == Op.PING:
             await channel.send(YES)
         elif op == Op.RELAY:  # the group has given out this block already
@@ -119,20 +92,13 @@ class Answers:
         else:
             await channel.send(NO)
 
-    def _at_once(self, request: Request) -> list[Buffer] | None:
+    def _at_once(self, asker: bytes, request: Request) -> list[Buffer] | None:
         """The answer to a small read from the page cache, by the shortest way. None for any other request."""
-        op, ref, _, _, count = request
         holdings = self._holdings
-        if op != Op.FETCH or not 0 < count <= _AT_ONCE_MAX or holdings is None or self._sending_bytes >= _SENDING_BYTES_MAX:
+        if request.op != Op.FETCH or holdings is None or not (self._is_valid(request) and request.is_short):
             return None
-        if not (self._is_valid(request) and self._rights.is_known(ref)) or (opened := holdings.open(ref)) is None:
-            return None
-        try:
-            return parts_for(request, partial(_read_file, *opened, False))
-        except (BlockCorrupt, OSError):
-            return None
-        finally:
-            os.close(opened[0])
+        may_send = self._rights.is_known(request.ref) and self._sending.fits(SHORT_BYTES, asker)
+        return holdings.files.read_now(request) if may_send else None
 
     def _is_valid(self, request: Request) -> bool:
         ref = request.ref
@@ -163,72 +129,30 @@ class Answers:
         if not wave.sending and self._waves.get(ref) is wave:
             del self._waves[ref]
 
-    async def _send(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+    async def _send(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
+        """It holds no memory while it waits for the store, which may hang."""
         op, ref = request.op, request.ref
         load = holdings.reload(ref, request.place) if op == Op.FRESH else holdings.loading(ref)
         if load is None:
-            if await self._send_from_disk(holdings, channel, request):
-                return
-            if op != Op.COPY and not (request.segments and holdings.is_full):
+            with self._sending.claim(request.answer_bytes_max, asker) as granted:
+                has_memory = await self._wait_for(channel, granted)
+                if has_memory and (parts := await self._wait_for(channel, holdings.files.read(request))):
+                    await protocol.send_data(channel, parts)
+                    return
+            if has_memory and op != Op.COPY and not (request.segments and holdings.is_full):
                 load = holdings.load(ref, request.place)
-        may_wait = load is not None and (op != Op.COPY or load.needs_no_member)
-        data = await self._wait_for(channel, load.data) if load is not None and may_wait else None
-        with self._memory_for(request) as has_room:
-            await _send_parts(channel, parts_for(request, getter(data)) if data is not None and has_room else None)
-
-    @contextlib.contextmanager
-    def _memory_for(self, request: Request) -> Iterator[bool]:
-        """Whether there is room for the answer."""
-        size = request.segments * block.SEGMENT_BYTES or request.ref.size
-        size = size if self._sending_bytes + size <= _SENDING_BYTES_MAX else 0
-        self._sending_bytes += size
-        try:
-            yield size > 0
-        finally:
-            self._sending_bytes -= size
-
-    async def _send_from_disk(self, holdings: Holdings, channel: Channel, request: Request) -> bool:
-        """False: the block is not there, and nothing was sent."""
-        if request.segments or request.ref.size <= SMALL_BYTES:
-            with self._memory_for(request) as has_room:
-                parts = await self.from_disk(holdings, request) if has_room else None
-                if parts is None and has_room:
-                    return False
-                await _send_parts(channel, parts)
-                return True
-        if (opened := holdings.open(request.ref)) is None:
-            return False
-        fd, size = opened
-        try:
-            await channel.send(data_frame(size, size))
-            await channel.send_file(fd, size, self._threads)
-        finally:
-            os.close(fd)
-        return True
-
-    async def from_disk(self, holdings: Holdings, request: Request) -> list[Buffer] | None:
-        """The parts of the answer. None if the block is not there."""
-        if (opened := holdings.open(request.ref)) is None:
-            return None
-        try:
-            return await self._read_parts(request, *opened)
-        except (BlockCorrupt, OSError):
-            holdings.drop(request.ref)
-            return None
-        finally:
-            os.close(opened[0])
-
-    async def _read_parts(self, request: Request, fd: int, size: int) -> list[Buffer]:
-        try:
-            return parts_for(request, partial(_read_file, fd, size, False))
-        except OSError:
-            return await in_thread(self._threads, parts_for, request, partial(_read_file, fd, size, True))
+        if load is not None and (op != Op.COPY or load.needs_no_member) and (data := await self._wait_for(channel, load.data)):
+            with self._sending.claim(request.answer_bytes_max, asker) as granted:
+                if await self._wait_for(channel, granted):
+                    await protocol.send_data(channel, parts_for(request, getter(data)))
+                    return
+        await channel.send(NO)
 
     async def _relay(self, channel: Channel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0
         while transfer is not None and not transfer.has_failed:
             if (filled := transfer.filled) > sent:
-                await channel.send(data_frame(len(transfer.data), filled - sent), transfer.data[sent:filled])
+                await protocol.send_part(channel, len(transfer.data), transfer.data[sent:filled])
                 sent = filled
                 if sent == len(transfer.data):
                     return
@@ -237,29 +161,31 @@ class Answers:
         await channel.send(NO)
 
     async def _holds(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        await channel.send(YES if holdings.holds(request.ref) else NO)
+        await channel.send(YES if await self._wait_for(channel, holdings.holds(request.ref)) else NO)
 
     async def _warm(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
         await channel.send(YES if await self._wait_for(channel, holdings.warm(request.ref, request.place)) else NO)
 
     async def _evict(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        holdings.evict(request.ref)
+        await self._wait_for(channel, holdings.evict(request.ref))
         await channel.send(YES)
 
-    async def _put(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+    async def _put(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
+        ref = request.ref
         arriving: asyncio.Future[memoryview | None] = self._loop.create_future()
-        load = holdings.expect(request.ref, asyncio.shield(arriving))
-        if load is None:
-            await channel.send(NO)
-            return
-        transfer = Transfer(request._replace(segments=0).answer_bytes_max)
-        try:
-            await channel.send(YES)
-            if await protocol.read_answer(channel, transfer) is not True:
-                raise MemberUnfit("it has not sent its block")
-        finally:
-            arriving.set_result(transfer.data if transfer.is_complete else None)
-        await channel.send(YES if await self._wait_for(channel, load.is_kept) else NO)
+        with self._loading.claim(max(ref.size, WORK_BYTES_MIN), asker) as granted:
+            is_wanted = await self._wait_for(channel, granted) and await self._wait_for(channel, holdings.holds(ref)) is False
+            if not is_wanted or (load := holdings.expect(ref, arriving)) is None:
+                await channel.send(NO)
+                return
+            transfer = Transfer(request._replace(segments=0).answer_bytes_max)
+            try:
+                await channel.send(YES)
+                if await protocol.read_answer(channel, transfer) is not True:
+                    raise MemberUnfit("it has not sent its block")
+            finally:
+                arriving.set_result(transfer.data if transfer.is_complete else None)
+            await channel.send(YES if await self._wait_for(channel, load.is_kept) else NO)
 
     async def _wait_for(self, channel: Channel, future: asyncio.Future[T]) -> T | None:
         """The future's result, or None if the asker cannot wait that long."""
@@ -272,10 +198,3 @@ class Answers:
             if not future.done():
                 await channel.send(WAIT)
         return future.result()
-
-
-def _send_parts(channel: Channel, parts: list[Buffer] | None) -> Awaitable[None]:
-    if parts is None:
-        return channel.send(NO)
-    size = sum(map(len, parts))
-    return channel.send(data_frame(size, size), *parts)

@@ -14,26 +14,29 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from typing import Final
 
+from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.rate import Pace
 from keelfs.base.tasks import BackgroundTasks, cancel_all
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place, UrlSource
-from keelfs.client.group.answers import Answers, getter, parts_for
+from keelfs.client.group.answers import Answers
 from keelfs.client.group.channel import MemberUnfit
 from keelfs.client.group.digests import NO_DIGEST, Digests
 from keelfs.client.group.holdings import Holdings
 from keelfs.client.group.listener import Listener, open_port
 from keelfs.client.group.membership import GroupMembership
+from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
 from keelfs.client.group.peers import Peers
 from keelfs.client.group.placement import RANKS, Member
-from keelfs.client.group.protocol import SMALL_BYTES, Op, Request
+from keelfs.client.group.protocol import SHORT_BYTES, SMALL_BYTES, Op, Request, getter, parts_for
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.client.group.rights import Rights
 from keelfs.client.group.settings import GroupSettings
@@ -44,14 +47,15 @@ from keelfs.objects.object_store import ObjectStore
 
 _JOIN_S: Final = 3.0
 _LISTEN_AGAIN_S: Final = 1.0
-_OFFERS_BYTES_MAX: Final = 64 << 20
-_OFFER_BYTES_MIN: Final = 1 << 20  # each takes a connection
-_VERIFYING_THREADS: Final = 4
+_NETWORK_THREADS: Final = 16
+_VERIFYING_THREADS: Final = 8
 _TRAILERS_MAX: Final = 1024
 
 
 class CacheGroup:
-    """Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count reads."""
+    """Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count reads.
+
+    The data path of the same process must use `memory.whole` and `download`, so that one limit applies to both."""
 
     def __init__(
         self,
@@ -69,19 +73,22 @@ class CacheGroup:
         self._servers = meta.url.addresses
         self._objects, self.codec = data.objects, data.codec
         self._loop = asyncio.get_running_loop()
-        self.peers = Peers(self.membership, settings)
+        self.memory = GroupMemory(data.buffer_bytes, is_owner=cache is not None and settings.weight > 0)
+        self.download = Pace(data.store.download_bytes_per_s, self._loop.time)
+        self._network = Workers("group-network", _NETWORK_THREADS)
+        self._verifying = Workers("group-verify", _VERIFYING_THREADS)
+        self.peers = Peers(self.membership, settings, self._network)
         self.digests = Digests(meta, settings)
         self.holdings = None
         if cache is not None and settings.weight:
-            self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers)
-        self.receiving: Lingering[Transfer] = Lingering()
-        self.answers = Answers(data, settings, self.holdings, self.receiving, Rights(meta, settings.silence_s / 2))
+            self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers, self.memory, self.download)
+        self.receiving: Lingering[Transfer] = Lingering(self.memory.received)
+        rights = Rights(meta, settings.silence_s / 2)
+        self.answers = Answers(data, settings, self.holdings, self.receiving, rights, self.memory)
         self._trailer = lru_cache(_TRAILERS_MAX)(self._proven_trailer)
-        self._threads = ThreadPoolExecutor(_VERIFYING_THREADS, thread_name_prefix="group-verify")
         self._listener: Listener | None = None
         self._starting: asyncio.Task[None] | None = None
         self._offers = BackgroundTasks()
-        self._offered_bytes = 0
         self._is_behind = False  # the group is so far behind that writers leave blocks out
 
     @property
@@ -92,7 +99,7 @@ class CacheGroup:
     async def start(self) -> None:
         """Listen and join; wait a few seconds for the list of members. Raises ClientError if it cannot listen."""
         sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
-        self._listener = Listener(sock, self.membership, self.settings, self.answers)
+        self._listener = Listener(sock, self.membership, self.settings, self.answers, self._network)
         self.membership.join(host, sock.getsockname()[1])
         await self.membership.find(self.membership.key, _JOIN_S + self.settings.silence_s)
 
@@ -116,8 +123,8 @@ class CacheGroup:
         for part in (self._listener, self.holdings, self.peers, self.digests):
             if part is not None:
                 await part.close()
-        self.answers.close()
-        self._threads.shutdown(wait=False)
+        self._network.close()
+        self._verifying.close()
 
     # reading
 
@@ -162,12 +169,12 @@ class CacheGroup:
         return None
 
     async def _verify(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
-        if len(data) <= SMALL_BYTES:
+        if len(data) <= SHORT_BYTES:
             try:
                 return self._verified(request, digest, data)
             except FsError:
                 pass  # the key is new, and only a thread may read it
-        return await self._loop.run_in_executor(self._threads, self._verified, request, digest, data)
+        return await self._verifying.run(self._verified, request, digest, data)
 
     def _verified(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
         trailer, hashes = self._trailer(request.ref, digest, bytes(data[-request.end_bytes :]))
@@ -200,7 +207,10 @@ class CacheGroup:
         if holdings is None:
             return None
         load = holdings.reload(ref, request.place) if request.op == Op.FRESH else holdings.loading(ref)
-        parts = None if load is not None else await self.answers.from_disk(holdings, request)
+        parts = None
+        if load is None:
+            parts = holdings.files.read_now(request) if request.is_short else None
+            parts = parts or await holdings.files.read(request)
         if parts is None:
             if load is None and request.segments and holdings.is_full:
                 return None
@@ -209,7 +219,7 @@ class CacheGroup:
             if not load.data.done() or (data := load.data.result()) is None:
                 return None
             parts = parts_for(request, getter(data))
-        return memoryview(b"".join(parts) if request.segments else parts[0])
+        return memoryview(buffers.joined(parts))
 
     async def _receive(self, owner: Member, request: Request, since_s: float) -> tuple[memoryview | None, Member | None]:
         """The answer, and the relay that the owner has named. A large block is passed on to others while it arrives."""
@@ -235,18 +245,18 @@ class CacheGroup:
     async def offer(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
         """Send an object that is in the store, followed by its hashes, to its owner. The parts must not change any more. This
         waits only while too much is on its way; if that takes long, objects are left out until the group has caught up."""
-        while self._offered_bytes >= _OFFERS_BYTES_MAX:
+        share, size = self.memory.offers, max(ref.size, WORK_BYTES_MIN)
+        while not share.fits(size):
             if self._is_behind:
                 return
             done, _ = await asyncio.wait(self._offers, timeout=self.settings.silence_s, return_when=asyncio.FIRST_COMPLETED)
             self._is_behind = self._is_behind or not done
-        size = max(ref.size, _OFFER_BYTES_MIN)
 
         def release(task: asyncio.Task[None]) -> None:
-            self._offered_bytes -= size
-            self._is_behind = self._is_behind and self._offered_bytes > _OFFERS_BYTES_MAX // 2
+            share.give(size)
+            self._is_behind = self._is_behind and share.used > share.limit_bytes // 2
 
-        self._offered_bytes += size
+        share.take(size)
         self._offers.start(self._hand_over(ref, parts)).add_done_callback(release)
 
     async def _hand_over(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
@@ -284,7 +294,7 @@ class CacheGroup:
         owner = self.owner(ref)
         if owner is not None and owner.key != self.membership.key:
             return await self.peers.ask(owner, Request(Op.HOLDS, ref, place)) is True
-        return self.holdings is not None and self.holdings.holds(ref)
+        return self.holdings is not None and bool(await self.holdings.holds(ref))
 
     async def evict(self, ref: BlockRef, place: Place) -> None:
         """Remove a block from its owner, and from the members that stand in for it."""
@@ -292,4 +302,4 @@ class CacheGroup:
             if member.key != self.membership.key:
                 await self.peers.ask(member, Request(Op.EVICT, ref, place))
             elif self.holdings is not None:
-                self.holdings.evict(ref)
+                await asyncio.shield(self.holdings.evict(ref))

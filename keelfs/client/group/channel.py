@@ -1,6 +1,7 @@
 """One TCP connection between two members, on the event loop. Every wait has a limit, and every failure is a MemberFailed.
 
-It uses the socket directly: data arrives in the caller's buffer, and files leave by sendfile(2).
+It carries three things: the bytes of the handshake, short messages, and bulk data whose length a message has announced. The
+last two are encrypted if the handshake says so. Threads move the bulk data, so that the turns of the event loop stay short.
 """
 
 from __future__ import annotations
@@ -8,16 +9,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
+import select
 import socket
-from collections.abc import Callable
-from concurrent.futures import Executor
-from typing import Self, TypeVar
+import struct
+import time
+from collections.abc import Callable, Iterator
+from select import POLLIN, POLLOUT
+from typing import Final, Self
 
+from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError
+from keelfs.base.workers import Workers
+from keelfs.client.group.records import Records
+from keelfs.objects.cipher import TAG_BYTES
 
-T = TypeVar("T")
+_LENGTH: Final = struct.Struct("<I")
+_RECORD_BYTES: Final = 256 << 10  # of bulk data; it fits into a core's cache
+_HANDSHAKE_BYTES: Final = 128  # read at once; the first request usually comes with the last proof
+#: A thread waits this long for the network in all. Then the event loop takes over the wait.
+_STEP_S: Final = 0.005
+_CHANGED: Final = "its data fails authentication, so it was changed on the way"
 
 
 class MemberFailed(ClientError):
@@ -38,13 +50,18 @@ class MemberLate(MemberUnfit):
 
 class Channel:
     """One task uses it at a time. `silence_s`: the longest wait for any progress. `until_s`: by the loop's clock, when the
-    current exchange must be over. Then `extend` may return a later time."""
+    current exchange must be over. Then `extend` may return a later time. The handshake sets `sending` and `receiving`."""
 
-    def __init__(self, sock: socket.socket, silence_s: float) -> None:
+    def __init__(self, sock: socket.socket, threads: Workers, silence_s: float) -> None:
         self.silence_s = silence_s
         self.until_s = math.inf
         self.extend: Callable[[], float] | None = None
+        self.sending: Records | None = None
+        self.receiving: Records | None = None
         self._sock = sock
+        self._threads = threads
+        self._inbox = b""  # received, and not yet read
+        self._step: asyncio.Future[int | None] | None = None
         self._fd = sock.fileno()
         self._loop = asyncio.get_running_loop()
         self._is_watched = False
@@ -57,90 +74,195 @@ class Channel:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     @classmethod
-    async def connect(cls, host: str, port: int, silence_s: float, until_s: float = math.inf) -> Self:
+    def connect(cls, host: str, port: int, threads: Workers, silence_s: float) -> Self:
         """`host` is an IP address."""
         try:
-            channel = cls(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET), silence_s)
+            channel = cls(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET), threads, silence_s)
         except OSError as error:
             raise _failed(error) from error
-        channel.until_s = until_s
         try:
-            channel._sock.connect_ex((host, port))  # the first `send` reports an error
-            await channel._until_writable()
-        except BaseException:
+            channel._sock.connect((host, port))
+        except BlockingIOError:
+            pass  # the first `write` waits for it, and reports its error
+        except OSError as error:
             channel.close()
-            raise
+            raise _failed(error) from error
         return channel
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._unwatch()
-        self._sock.close()
+        if self._step is None or self._step.done():
+            self._sock.close()
+        else:  # a thread still uses the descriptor, whose number must not be given to another file
+            self.interrupt()
+            self._step.add_done_callback(lambda step: (step.exception(), self._sock.close()))
 
     def interrupt(self) -> None:
         """Make the task that uses the connection fail."""
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
 
-    async def receive(self, size: int, wait_s: float = 0.0) -> memoryview:
-        """Read a short message. It lets other tasks run first. `wait_s` replaces `silence_s` until the first byte."""
-        view = memoryview(bytearray(size))
-        await self.fill(view, None, await self._until_readable(wait_s or self.silence_s))
-        return view
+    # the handshake
 
-    async def fill(self, view: memoryview, on_progress: Callable[[int], None] | None = None, may_wait: bool = True) -> None:
-        """Read into all of `view`. `on_progress` gets the number of new bytes. After a timeout it looks once more, because
-        this process may have been the slow one."""
-        while view:
-            try:
-                got = self._sock.recv_into(view)
-            except BlockingIOError:
-                if not may_wait:
-                    raise self._silent() from None
-                may_wait = await self._until_readable(self.silence_s)
-                continue
-            except OSError as error:
-                raise _failed(error) from error
-            if not got:
-                raise MemberFailed("it has closed the connection")
-            view, may_wait = view[got:], True
-            if on_progress is not None:
-                on_progress(got)
+    async def read(self, size: int) -> bytes:
+        self._inbox = self._inbox or self._received(_HANDSHAKE_BYTES)
+        while len(self._inbox) < size:
+            await self._until_ready(POLLIN)
+            self._inbox += self._received(_HANDSHAKE_BYTES)
+        data, self._inbox = self._inbox[:size], self._inbox[size:]
+        return data
+
+    async def write(self, *parts: Buffer) -> None:
+        rest = memoryview(b"".join(parts))
+        while rest := rest[self._sent(rest) :]:
+            await self._until_ready(POLLOUT)
+
+    # messages
+
+    async def receive(self, limit: int, likely: int, wait_s: float = 0.0) -> memoryview:
+        """A message of at most `limit` bytes. Up to `likely` bytes take one system call. `wait_s` replaces `silence_s` until
+        the first byte."""
+        inbox, wanted = self._inbox, _LENGTH.size + likely + TAG_BYTES
+        while True:
+            if len(inbox) >= _LENGTH.size:
+                end = _LENGTH.size + _LENGTH.unpack_from(inbox)[0]
+                if end > _LENGTH.size + limit + TAG_BYTES:
+                    raise MemberUnfit("it does not follow the protocol")
+                if (wanted := end - len(inbox)) <= 0:
+                    break
+            if not await self._until_readable(self.silence_s if inbox else wait_s or self.silence_s):
+                self._look_again(POLLIN)
+            inbox += self._received(wanted)
+        message, self._inbox = memoryview(inbox)[_LENGTH.size : end], inbox[end:]
+        if self.receiving is None:
+            return message
+        if (decrypted := self.receiving.decrypt(message)) is None:
+            raise MemberFailed(_CHANGED)
+        return memoryview(decrypted)
 
     async def send(self, *parts: Buffer) -> None:
-        rest, size = list(parts), sum(map(len, parts))
-        while True:
-            try:
-                sent = self._sock.sendmsg(rest[:512])
-            except BlockingIOError:
-                sent = 0
-            except OSError as error:
-                raise _failed(error) from error
-            size -= sent
-            if not size:
-                return
-            while sent >= len(rest[0]):
-                sent -= len(rest.pop(0))
-            rest[0] = memoryview(rest[0])[sent:]
-            await self._until_writable()
+        """Send the parts as one message."""
+        if rest := self.begin_send(*parts):
+            await self.write(rest)
 
-    async def send_file(self, fd: int, size: int, threads: Executor) -> None:
-        """Send the first `size` bytes of a file. A thread waits for the disk, but never for the network."""
-        at = 0
-        while at < size:
-            try:
-                sent = await in_thread(threads, os.sendfile, self._fd, fd, at, size - at)
-            except BlockingIOError:
-                await self._until_writable()
-                continue
-            except OSError as error:
-                raise _failed(error) from error
-            if not sent:
-                raise MemberFailed("the cached file was cut short")
-            at += sent
-            if at < size:
-                await self._until_writable()
+    def begin_send(self, *parts: Buffer) -> bytes:
+        """Like `send`, without waiting. Returns the bytes that the socket has not taken; the caller must `write` them next."""
+        message = b"".join(parts)
+        if self.sending is not None:
+            message = self.sending.encrypt(message)
+        length = _LENGTH.pack(len(message))
+        sent = self._sent(length, message)
+        return b"" if sent == len(length) + len(message) else (length + message)[sent:]
+
+    # bulk data
+
+    async def receive_bulk(self, view: memoryview, on_progress: Callable[[int], None]) -> None:
+        """Fill all of `view`. `on_progress` gets the number of new bytes, once they are authenticated."""
+        await self._move(self._receiving_bulk(view), POLLIN, len(view), on_progress)
+
+    async def send_bulk(self, data: Buffer) -> None:
+        await self._move(self._sending_bulk(memoryview(data)), POLLOUT, len(data), lambda count: None)
+
+    async def _move(self, moves: Iterator[int], event: int, size: int, on_progress: Callable[[int], None]) -> None:
+        before = 0
+        while True:
+            self._step = self._threads.run(self._advance, moves, event)
+            done = await asyncio.shield(self._step)
+            if done is None:
+                return on_progress(size - before)
+            if done > before:
+                on_progress(done - before)
+                before = done
+            await self._until_ready(event)
+
+    def _advance(self, moves: Iterator[int], event: int) -> int | None:
+        """In a thread. `moves` yields the bytes that are done whenever the socket would block. Returns them, or None if all."""
+        until_s = time.monotonic() + _STEP_S
+        for done in moves:
+            left_s = until_s - time.monotonic()
+            if left_s <= 0 or not self._is_ready(event, left_s):
+                return done
+        return None
+
+    def _receiving_bulk(self, view: memoryview) -> Iterator[int]:
+        records = self.receiving
+        scratch = view if records is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
+        for at in range(0, len(view), _RECORD_BYTES):
+            piece = view[at : at + _RECORD_BYTES]
+            record = piece if records is None else scratch[: len(piece) + TAG_BYTES]
+            early, self._inbox = self._inbox[: len(record)], self._inbox[len(record) :]
+            record[: len(early)] = early
+            rest = record[len(early) :]
+            while rest and (rest := rest[self._received_into(rest) :]):
+                yield at
+            if records is not None and not records.decrypt_into(record, piece):
+                raise MemberFailed(_CHANGED)
+
+    def _sending_bulk(self, view: memoryview) -> Iterator[int]:
+        records = self.sending
+        scratch = view if records is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
+        for at in range(0, len(view), _RECORD_BYTES):
+            rest = piece = view[at : at + _RECORD_BYTES]
+            if records is not None:
+                rest = scratch[: len(piece) + TAG_BYTES]
+                records.encrypt_into(piece, rest)
+            while rest := rest[self._sent(rest) :]:
+                yield at
+
+    # system calls: none of them waits, and they move nothing if they would have to
+
+    def _received(self, size: int) -> bytes:
+        try:
+            data = self._sock.recv(size)
+        except BlockingIOError:
+            return b""
+        except OSError as error:
+            raise _failed(error) from error
+        if not data:
+            raise MemberFailed("it has closed the connection")
+        return data
+
+    def _received_into(self, view: memoryview) -> int:
+        try:
+            count = self._sock.recv_into(view)
+        except BlockingIOError:
+            return 0
+        except OSError as error:
+            raise _failed(error) from error
+        if not count:
+            raise MemberFailed("it has closed the connection")
+        return count
+
+    def _sent(self, *parts: Buffer) -> int:
+        try:
+            return self._sock.sendmsg(parts, (), socket.MSG_NOSIGNAL)
+        except BlockingIOError:
+            return 0
+        except OSError as error:
+            raise _failed(error) from error
+
+    # waits
+
+    def _is_ready(self, event: int, wait_s: float) -> bool:
+        poller = select.poll()
+        poller.register(self._fd, event)
+        return bool(poller.poll(wait_s * 1000))
+
+    async def _until_ready(self, event: int) -> None:
+        if not await (self._until_readable(self.silence_s) if event == POLLIN else self._until_writable()):
+            self._look_again(event)
+
+    def _look_again(self, event: int) -> None:
+        """After a wait in vain: this process may have been the slow one. A member that is at work sends something four times
+        within `silence_s`."""
+        if self._is_ready(event, 0):
+            return
+        waited_s = self._loop.time() - self._waits_since_s
+        if waited_s < self.silence_s * 3 / 4:
+            raise MemberLate("it is too slow")
+        raise MemberSilent(f"it has not answered for {waited_s:.2g} s")
 
     def _until_readable(self, wait_s: float) -> asyncio.Future[bool]:
         """False if the time is over. The watch and the timer stay for the next call: new ones would cost more than the read."""
@@ -181,14 +303,13 @@ class Channel:
             self._is_watched = False
             self._loop.remove_reader(self._fd)
 
-    async def _until_writable(self) -> None:
+    async def _until_writable(self) -> bool:
         now_s = self._require_time()
         ready: asyncio.Future[bool] = self._loop.create_future()
         timer = self._loop.call_later(min(self.silence_s, self.until_s - now_s), _settle, ready, False)
         self._loop.add_writer(self._fd, _settle, ready, True)
         try:
-            if not await ready:
-                raise self._silent()
+            return await ready
         finally:
             timer.cancel()
             self._loop.remove_writer(self._fd)
@@ -204,23 +325,6 @@ class Channel:
         if now_s >= self.until_s and self.extend is not None:
             self.until_s = self.extend()
         return now_s < self.until_s
-
-    def _silent(self) -> MemberFailed:
-        """After a wait in vain. A member that is at work sends something four times within `silence_s`."""
-        waited_s = self._loop.time() - self._waits_since_s
-        if waited_s < self.silence_s * 3 / 4:
-            return MemberLate("it is too slow")
-        return MemberSilent(f"it has not answered for {waited_s:.2g} s")
-
-
-async def in_thread(threads: Executor, call: Callable[..., T], *arguments: object) -> T:
-    """For a call that uses descriptors. A cancellation waits for it, so that they are not closed meanwhile."""
-    running = asyncio.get_running_loop().run_in_executor(threads, call, *arguments)
-    try:
-        return await asyncio.shield(running)
-    except asyncio.CancelledError:
-        await asyncio.gather(running, return_exceptions=True)
-        raise
 
 
 def _settle(future: asyncio.Future[bool], result: bool) -> None:

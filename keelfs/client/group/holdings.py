@@ -3,7 +3,7 @@
 A missing block comes from the next member in its ranking, which owned it before this member joined, or else from the store. If
 it cannot be had, the result is None: each reader then asks the store itself, and gets its own error.
 
-A holding is an object followed by its hashes. The owner verifies only the checksums, because a written block arrives before its
+The owner verifies only the checksums of a holding (files.py), because a written block arrives before its
 digest is committed. So a holding may be forged. Its file has a name that no mount reads as an object, and every reader verifies
 it against the digest, even in the owner's own process.
 """
@@ -12,20 +12,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
+from keelfs.base.clock import LoopClock
+from keelfs.base.rate import Pace
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.blocks.block_cache import UNVERIFIED, BlockCache
+from keelfs.base.workers import Workers
+from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.url_source import Place, UrlSource
+from keelfs.client.group.files import HeldFiles
 from keelfs.client.group.membership import GroupMembership
+from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
 from keelfs.client.group.peers import Peers
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Lingering, Transfer
@@ -33,10 +38,10 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError, SecondCopies, UrlNeeded
 
-_LOADS_MAX: Final = 4096  # including those that wait for their turn
-_FETCHING_BYTES_MAX: Final = 256 << 20
-_RECEIVING_BYTES_MAX: Final = 256 << 20
+_LOADS_MAX: Final = 4096  # including those that wait for memory
 _FULL_S: Final = 10.0
+#: An owner retries a failed request only briefly. Its readers wait, and they retry by themselves for the store's whole timeout.
+_RETRYING_S: Final = 1.0
 
 
 @dataclass(slots=True, eq=False)
@@ -46,15 +51,16 @@ class Load:
     data: asyncio.Future[Buffer | None]
     is_kept: asyncio.Future[bool]
     is_from_store: bool = False
+    has_memory: bool = False
 
     @property
     def needs_no_member(self) -> bool:
         """If so, other owners may wait for it without the risk of a cycle."""
-        return self.is_from_store or self.data.done()
+        return (self.is_from_store and self.has_memory) or self.data.done()
 
 
 class Holdings:
-    """For the event loop."""
+    """For the event loop. `pace` limits all downloads of this process. Futures are shared: do not cancel them."""
 
     def __init__(
         self,
@@ -64,8 +70,11 @@ class Holdings:
         urls: UrlSource | None,
         membership: GroupMembership,
         peers: Peers,
+        memory: GroupMemory,
+        pace: Pace,
     ) -> None:
         self._cache = cache
+        self.files = HeldFiles(cache, settings)
         self.fetched_bytes = 0
         self._gets = (store.get, store.get_again if isinstance(store, SecondCopies) else store.get)
         self._objects = settings.objects
@@ -73,13 +82,14 @@ class Holdings:
         self._membership = membership
         self._peers = peers
         self._loop = asyncio.get_running_loop()
-        turns = max(min(settings.requests_max, _FETCHING_BYTES_MAX // settings.block_bytes), 1)
-        self._turns = asyncio.Semaphore(turns)
-        self._threads = ThreadPoolExecutor(2 * turns, thread_name_prefix="group-fetch")
-        self._loads: Lingering[Load] = Lingering()
+        self._share = memory.loading
+        self._threads = Workers("group-fetch", 2 * settings.requests_max)
+        self.requests = StoreRequests(
+            self._threads, LoopClock(), at_once=settings.requests_max, timeout_s=_RETRYING_S, pace=pace
+        )
+        self._loads: Lingering[Load] = Lingering(memory.loaded)
         self.loading = self._loads.get
         self._tasks = BackgroundTasks()
-        self._receiving_bytes = 0
         self._full_until_s = 0.0
 
     @property
@@ -87,80 +97,66 @@ class Holdings:
         """Whether the disk has just refused a block. Then a small read is not worth fetching a whole one."""
         return self._loop.time() < self._full_until_s
 
-    def holds(self, ref: BlockRef) -> bool:
+    def holds(self, ref: BlockRef) -> asyncio.Future[bool | None]:
         """Whether the block is on the disk, or will be soon."""
         load = self.loading(ref)
-        is_coming = load is not None and load.needs_no_member and not load.is_kept.done()
-        return is_coming or self._cache.holds(self._name(ref))
-
-    def open(self, ref: BlockRef) -> tuple[int, int] | None:
-        """A descriptor of the holding's file, which the caller closes, and its size. None if it is not on the disk."""
-        opened = self._cache.open(self._name(ref))
-        if opened is not None and not 0 < opened[1] - block.hashes_bytes(ref.size) <= block.object_bytes_max(ref.size):
-            os.close(opened[0])
-            self.drop(ref)
-            return None
-        return opened
-
-    def drop(self, ref: BlockRef) -> None:
-        """Remove a damaged file."""
-        self._cache.drop(self._name(ref))
+        if load is None or not load.needs_no_member or load.is_kept.done():
+            return self.files.holds(ref)
+        is_coming: asyncio.Future[bool | None] = self._loop.create_future()
+        is_coming.set_result(True)
+        return is_coming
 
     def load(self, ref: BlockRef, place: Place | None) -> Load:
         """Fetch a block that is not on the disk, unless that is under way or has just happened."""
-        return self.loading(ref) or self._begin(ref, lambda load: self._fetch(ref, place, load))
+        return self.loading(ref) or self._begin(ref, partial(self._fetch, ref, place))
 
     def reload(self, ref: BlockRef, place: Place | None) -> Load:
         """Replace a copy that a reader has found damaged."""
+
+        async def replace(load: Load) -> bool:
+            await self.files.remove(ref, is_damaged=True)
+            return await self._fetch(ref, place, load)
+
         load = self.loading(ref)
         if load is None or not load.is_from_store:
-            self.drop(ref)
-            load = self._begin(ref, lambda load: self._fetch(ref, place, load))
+            load = self._begin(ref, replace)
             load.is_from_store = True
         return load
 
     def warm(self, ref: BlockRef, place: Place | None) -> asyncio.Future[bool]:
-        """Whether the block is on the disk in the end. The future is shared."""
-        if self._cache.holds(self._name(ref), renew=True):
-            done: asyncio.Future[bool] = self._loop.create_future()
-            done.set_result(True)
-            return done
-        if (load := self.loading(ref)) is not None and load.is_kept.done():
-            self._loads.drop(ref)
-        return self.load(ref, place).is_kept
+        """Whether the block is on the disk in the end."""
 
-    def expect(self, ref: BlockRef, arriving: Awaitable[memoryview | None]) -> Load | None:
-        """Keep a block that its writer sends. None: it is not wanted."""
-        if self._receiving_bytes + ref.size > _RECEIVING_BYTES_MAX or self.is_full or self.loading(ref) or self.holds(ref):
-            return None
+        async def warm() -> bool:
+            if await self.files.prepare(ref):
+                return True
+            if (load := self.loading(ref)) is not None and load.is_kept.done():
+                self._loads.drop(ref)
+            return await asyncio.shield(self.load(ref, place).is_kept) and bool(await self.files.prepare(ref))
+
+        return self._tasks.start(warm())
+
+    def expect(self, ref: BlockRef, arriving: asyncio.Future[memoryview | None]) -> Load | None:
+        """Keep a block that its writer sends. The caller has the memory for it. None: it is not wanted."""
 
         async def receive(load: Load) -> bool:
-            return await self._publish(ref, load, await self._checked(ref, await arriving))
+            return await self._publish(ref, load, await self._checked(ref, await asyncio.shield(arriving)))
 
-        def release(_: object) -> None:
-            self._receiving_bytes -= ref.size
-
-        self._receiving_bytes += ref.size
-        load = self._begin(ref, receive)
-        load.is_kept.add_done_callback(release)
-        return load
+        return None if self.is_full or self.loading(ref) else self._begin(ref, receive)
 
     async def keep(self, ref: BlockRef, parts: Sequence[Buffer]) -> bool:
         """Write a holding to the disk. Returns whether there was room."""
-        is_kept = await self._loop.run_in_executor(self._threads, self._cache.put, self._name(ref), parts)
+        is_kept = await self.files.put(ref, parts)
         self._full_until_s = 0.0 if is_kept else self._loop.time() + _FULL_S
         return is_kept
 
-    def evict(self, ref: BlockRef) -> None:
+    def evict(self, ref: BlockRef) -> asyncio.Future[None]:
         self._loads.drop(ref)
-        self._cache.remove(self._name(ref))
+        return self._tasks.start(self.files.remove(ref))
 
     async def close(self) -> None:
         await self._tasks.close()
-        self._threads.shutdown(wait=False, cancel_futures=True)
-
-    def _name(self, ref: BlockRef) -> str:
-        return self._objects.key(*ref) + UNVERIFIED
+        self._threads.close()
+        self.files.close()
 
     def _begin(self, ref: BlockRef, work: Callable[[Load], Awaitable[bool]]) -> Load:
         async def run() -> None:
@@ -179,8 +175,14 @@ class Holdings:
         return load
 
     async def _fetch(self, ref: BlockRef, place: Place | None, load: Load) -> bool:
-        async with self._turns:
-            data = None if load.is_from_store else await self._from_next(ref, place)
+        with self._share.claim(max(ref.size, WORK_BYTES_MIN)) as granted:
+            load.has_memory = await granted
+            data = None
+            if not load.is_from_store:
+                if parts := await self.files.read(Request(Op.COPY, ref)):  # another load has ended since the caller looked
+                    load.data.set_result(parts[0])
+                    return True
+                data = await self._from_next(ref, place)
             if data is None:
                 load.is_from_store = True
                 data = await self._from_store(ref, place)
@@ -203,8 +205,7 @@ class Holdings:
     async def _from_store(self, ref: BlockRef, place: Place | None) -> Buffer | None:
         """After damage or a refused URL it tries once more."""
         key, urls = self._objects.key(*ref), self._urls
-        run = self._loop.run_in_executor
-        if self._cache.holds(key) and (held := await run(self._threads, lambda: self._hashed(key, self._cache.read(key)))):
+        if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
             return held  # this mount has fetched it for itself
         with contextlib.suppress(ObjectStoreError):
             for get in self._gets:
@@ -212,9 +213,9 @@ class Holdings:
                     break
                 with contextlib.suppress(UrlNeeded):
                     with self._peers.peer_timeout.own_fetch(ref):
-                        data = await run(self._threads, get, key)
+                        data = await self.requests.retried(partial(self.requests.send, partial(get, key), ref.size))
                     self.fetched_bytes += len(data)
-                    if held := await run(self._threads, self._hashed, key, data):
+                    if held := await self._threads.run(self._hashed, key, data):
                         return held
         return None
 
@@ -231,7 +232,7 @@ class Holdings:
         if data is not None:
             stored, block_id = data[: -block.hashes_bytes(ref.size)], self._objects.block(self._objects.key(*ref))
             try:
-                await self._loop.run_in_executor(self._threads, block.check, stored, block_id)
+                await self._threads.run(block.check, stored, block_id)
             except BlockCorrupt:
                 return None
         return data

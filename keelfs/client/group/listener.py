@@ -16,7 +16,8 @@ from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.group import protocol
+from keelfs.base.workers import Workers
+from keelfs.client.group import handshake, protocol
 from keelfs.client.group.answers import Answers
 from keelfs.client.group.channel import Channel, MemberFailed
 from keelfs.client.group.membership import GroupMembership
@@ -57,7 +58,10 @@ def _route_to(servers: Sequence[Address]) -> str:
 class Listener:
     """Serves `sock`, and closes it in the end."""
 
-    def __init__(self, sock: socket.socket, membership: GroupMembership, settings: GroupSettings, answers: Answers) -> None:
+    def __init__(
+        self, sock: socket.socket, membership: GroupMembership, settings: GroupSettings, answers: Answers, threads: Workers
+    ) -> None:
+        self._threads = threads
         self._sock = sock
         self._membership = membership
         self._settings = settings
@@ -84,26 +88,31 @@ class Listener:
         self._loop.add_reader(self._sock.fileno(), self._accept)
 
     def _accept(self) -> None:
-        try:
-            sock, _ = self._sock.accept()
-        except (BlockingIOError, ConnectionError):
-            return
-        except OSError:  # no descriptor is left
-            self._loop.remove_reader(self._sock.fileno())
-            self._pause = self._loop.call_later(_ACCEPT_PAUSE_S, self._listen)
-            return
-        self._tasks.start(self._serve(Channel(sock, self._settings.silence_s)))
+        """Accept many connections in one turn of the event loop. The turns of a busy member are long: with one connection in
+        each, the last of a burst waited for its whole timeout. The limit gives each several turns before others displace it."""
+        for _ in range(max(self._strangers_max // 8, 1)):
+            try:
+                sock, _ = self._sock.accept()
+            except BlockingIOError:
+                return
+            except ConnectionError:
+                continue
+            except OSError:  # no descriptor is left
+                self._loop.remove_reader(self._sock.fileno())
+                self._pause = self._loop.call_later(_ACCEPT_PAUSE_S, self._listen)
+                return
+            self._tasks.start(self._serve(Channel(sock, self._threads, self._settings.silence_s)))
 
     async def _serve(self, channel: Channel) -> None:
         try:
             _mark_used(self._strangers, channel, self._strangers_max)
             channel.until_s = self._loop.time() + 2 * self._settings.silence_s
-            key = (await protocol.admit(channel, self._membership)).key
+            key = (await handshake.admit(channel, self._membership, is_encrypted=self._settings.is_encrypted)).key
             self._strangers.pop(channel, None)
             while True:
                 _mark_used(self._members, channel, self._members_max)
                 channel.until_s = math.inf
-                request = protocol.decode(await channel.receive(protocol.REQUEST.size, _IDLE_S))
+                request = protocol.decode(await channel.receive(protocol.REQUEST.size, protocol.REQUEST.size, _IDLE_S))
                 if key not in self._membership.members:
                     return
                 channel.until_s = self._loop.time() + self._settings.deadline_s

@@ -15,8 +15,9 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.group import protocol
+from keelfs.client.group import handshake, protocol
 from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
 from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.peer_timeout import PeerTimeout
@@ -43,7 +44,8 @@ class Peers:
     """`avoided`: the keys of members that are left alone. `shunned`: of those that are used as owners only, and not as relays
     or for copies. No method raises MemberFailed."""
 
-    def __init__(self, membership: GroupMembership, settings: GroupSettings) -> None:
+    def __init__(self, membership: GroupMembership, settings: GroupSettings, threads: Workers) -> None:
+        self._threads = threads
         self._membership = membership
         self._settings = settings
         self._loop = asyncio.get_running_loop()
@@ -168,16 +170,15 @@ class Peers:
             until_s, extend = since_s + self._settings.silence_s, partial(self._due_s, member, request, since_s)
         while True:
             kept = self._take_idle(member.key)
-            channel = kept or await Channel.connect(member.host, member.port, silence_s, extend() if extend else until_s)
+            channel = kept or Channel.connect(member.host, member.port, self._threads, silence_s)
             channel.silence_s, channel.until_s, channel.extend = silence_s, until_s, extend
             try:
                 if kept is None:
-                    await protocol.greet(channel, self._membership, member)
+                    await handshake.greet(channel, self._membership, member, is_encrypted=self._settings.is_encrypted)
                 await channel.send(request.encode())
                 answer = await protocol.read_answer(channel, into)
                 if body and answer:
-                    size = sum(map(len, body))
-                    await channel.send(protocol.data_frame(size, size), *body)
+                    await protocol.send_data(channel, body)
                     answer = await protocol.read_answer(channel, None)
             except BaseException as error:
                 channel.close()

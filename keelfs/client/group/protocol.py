@@ -1,34 +1,35 @@
-"""What members say to each other: a handshake, then one request at a time (docs/internals/cache-group-protocol.md).
+"""What members say to each other after the handshake: one request at a time (docs/internals/cache-group-protocol.md).
 
-Objects travel exactly as they are stored, followed by their hashes (objects/block.py). All functions raise MemberFailed.
+Objects travel exactly as they are stored, followed by their hashes (objects/block.py). Coroutines raise MemberFailed.
 """
 
 from __future__ import annotations
 
+import asyncio
 import enum
-import hmac
-import secrets
 import struct
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import Place
-from keelfs.client.group.channel import Channel, MemberFailed, MemberUnfit
-from keelfs.client.group.membership import GroupMembership
-from keelfs.client.group.placement import Member
+from keelfs.client.group.channel import Channel, MemberUnfit
 from keelfs.client.group.relay import Transfer
 from keelfs.objects import block
 from keelfs.protos.group_limits import KEY_BYTES
 
-MAGIC: Final = b"KEELGRP2"
-#: Objects up to this size are not worth a relay, a thread or sendfile.
+#: Takes an offset and a length, like ObjectStore.get.
+Get = Callable[[int, int], Buffer]
+
+#: An answer up to this size is one message, and is not worth a thread. Two segments fit, with the usual trailer and hashes.
+SHORT_BYTES: Final = 144 << 10
+#: Blocks up to this size are not worth a relay.
 SMALL_BYTES: Final = 256 << 10
 _STORED_MAX: Final = block.object_bytes_max(block.SEGMENT_BYTES)  # a bound for one segment
-_NONCE_BYTES: Final = 16
-_PROOF_BYTES: Final = 32
 #: Operation, slice, block, size, inode, offset, first segment, number of segments.
 REQUEST: Final = struct.Struct("<BQIIQQHH")
-#: Kind, bytes of all DATA frames of the answer, bytes that follow in this frame.
+#: Kind, bytes of all DATA frames of the answer, bytes that follow: in the same message, or else as bulk data.
 FRAME: Final = struct.Struct("<BII")
 
 
@@ -76,11 +77,18 @@ class Request(NamedTuple):
             return self.segments * _STORED_MAX + self.end_bytes
         return block.object_bytes_max(self.ref.size) + block.hashes_bytes(self.ref.size)
 
+    @property
+    def is_short(self) -> bool:
+        return self.answer_bytes_max <= SHORT_BYTES
+
     def encode(self) -> bytes:
         return REQUEST.pack(self.op, *self.ref, *(self.place or (0, 0)), self.first, self.segments)
 
 
 def decode(raw: memoryview) -> Request:
+    """Raises MemberUnfit."""
+    if len(raw) != REQUEST.size:
+        raise MemberUnfit("it does not follow the protocol")
     op, slice_id, number, size, ino, offset, first, count = REQUEST.unpack(raw)
     return Request(op, BlockRef(slice_id, number, size), Place(ino, offset) if ino else None, first, count)
 
@@ -89,48 +97,55 @@ def data_frame(total: int, length: int) -> bytes:
     return FRAME.pack(Kind.DATA, total, length)
 
 
+def parts_for(request: Request, get: Get) -> list[Buffer]:
+    """The bytes of a holding that answer a request. Raises BlockCorrupt, and what `get` raises."""
+    if not request.segments:
+        return [get(0, request.answer_bytes_max)]
+    size, length = request.ref.size, request.end_bytes
+    end = get(-length, length)
+    return [get(*block.locate(end[: -block.hashes_bytes(size)], size, request.first, request.segments)), end]
+
+
+def getter(data: Buffer) -> Get:
+    """For a holding in memory."""
+    return lambda offset, length: memoryview(data)[offset:][:length]
+
+
+async def send_data(channel: Channel, parts: Sequence[Buffer]) -> None:
+    """Send a whole answer."""
+    total = sum(map(len, parts))
+    if total <= SHORT_BYTES:
+        await channel.send(data_frame(total, total), *parts)
+        return
+    for part in filter(len, parts):
+        await send_part(channel, total, part)
+
+
+async def send_part(channel: Channel, total: int, part: Buffer) -> None:
+    """Send the next bytes of an answer of `total` bytes."""
+    await channel.send(data_frame(total, len(part)))
+    await channel.send_bulk(part)
+
+
 async def read_answer(channel: Channel, into: Transfer | None) -> bool | bytes:
     """Read one answer: whether it is YES or complete data, or the key of a relay."""
-    while True:
-        kind, total, length = FRAME.unpack(await channel.receive(FRAME.size))
-        if kind == Kind.DATA and into is not None and (room := into.room(total, length)) is not None:
-            await channel.fill(room, into.advance)
+    likely = FRAME.size + (into.limit if into is not None and into.limit <= SHORT_BYTES else KEY_BYTES)
+    while len(message := await channel.receive(FRAME.size + SHORT_BYTES, likely)) >= FRAME.size:
+        (kind, total, length), rest = FRAME.unpack_from(message), message[FRAME.size :]
+        if kind == Kind.DATA and into is not None:
+            if rest and total == length == len(rest) and into.take(rest):
+                return True
+            if rest or (room := into.room(total, length)) is None:
+                break
+            await channel.receive_bulk(room, into.advance)
             if into.is_complete:
                 return True
         elif kind == Kind.NO or (kind == Kind.YES and into is None):
             return bool(kind)
-        elif kind == Kind.ELSEWHERE and into is not None and not into.filled:
-            return bytes(await channel.receive(KEY_BYTES))
-        elif kind != Kind.WAIT:
-            raise MemberUnfit("it does not follow the protocol")
-
-
-async def greet(channel: Channel, membership: GroupMembership, member: Member) -> None:
-    """The handshake of the side that connects."""
-    hello = MAGIC + membership.key + secrets.token_bytes(_NONCE_BYTES)
-    await channel.send(hello)
-    answer = bytes(await channel.receive(_NONCE_BYTES + _PROOF_BYTES))
-    said, secret = hello + member.key + answer[:_NONCE_BYTES], membership.secret_with(member)
-    if secret is None or not hmac.compare_digest(answer[_NONCE_BYTES:], proof(secret, b"server", said)):
-        raise MemberUnfit("it cannot prove that it is this member")
-    await channel.send(proof(secret, b"client", said))
-
-
-async def admit(channel: Channel, membership: GroupMembership) -> Member:
-    """The handshake of the side that listens. Returns the member at the other end."""
-    hello = bytes(await channel.receive(len(MAGIC) + KEY_BYTES + _NONCE_BYTES))
-    key = hello[len(MAGIC) : -_NONCE_BYTES]
-    member = await membership.find(key, channel.silence_s / 2) if hello.startswith(MAGIC) else None
-    if member is None or (secret := membership.secret_with(member)) is None:
-        raise MemberFailed("it is not a member")
-    nonce = secrets.token_bytes(_NONCE_BYTES)
-    said = hello + membership.key + nonce
-    await channel.send(nonce, proof(secret, b"server", said))
-    if not hmac.compare_digest(await channel.receive(_PROOF_BYTES), proof(secret, b"client", said)):
-        raise MemberFailed("it cannot prove that it is this member")
-    return member
-
-
-def proof(secret: bytes, role: bytes, said: bytes) -> bytes:
-    """Shows that one side knows the secret. `said`: the handshake so far, with both keys and both random numbers."""
-    return hmac.digest(secret, role + said, "sha256")
+        elif kind == Kind.ELSEWHERE and into is not None and not into.filled and len(rest) == KEY_BYTES:
+            return bytes(rest)
+        elif kind == Kind.WAIT:
+            await asyncio.sleep(0)  # thousands may have arrived at once
+        else:
+            break
+    raise MemberUnfit("it does not follow the protocol")

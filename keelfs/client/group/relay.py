@@ -10,24 +10,25 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from keelfs.base import buffers
 from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.group.memory import Share
 
 FANOUT: Final = 4
-#: How long, and within how much memory, a member keeps blocks for those that ask a moment later.
+#: How long a member keeps blocks for those that ask a moment later.
 LINGER_S: Final = 2.0
-LINGER_BYTES: Final = 32 << 20
 _NOTHING: Final = memoryview(b"")
 
 T = TypeVar("T")
 
 
 class Transfer:
-    """The bytes of an answer as they arrive, at most `limit`. They are not verified."""
+    """The bytes of an answer as they arrive, at most `limit`. They are not verified. `data` is valid up to `filled`."""
 
-    __slots__ = ("_changed", "_limit", "data", "filled", "has_failed")
+    __slots__ = ("_changed", "data", "filled", "has_failed", "limit")
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self.limit = limit
         self._changed: asyncio.Future[bool] | None = None
         self.data = _NOTHING
         self.filled = 0
@@ -39,10 +40,18 @@ class Transfer:
 
     def room(self, total: int, length: int) -> memoryview | None:
         """Where the next `length` of `total` bytes go. None if the numbers are impossible."""
-        if not self.data and total <= self._limit:
-            self.data = memoryview(bytearray(total))
+        if not self.data and total <= self.limit:
+            self.data = buffers.allocate(total)
         is_valid = total == len(self.data) and 0 < length <= total - self.filled
         return self.data[self.filled : self.filled + length] if is_valid else None
+
+    def take(self, data: memoryview) -> bool:
+        """The whole answer has come in one piece. False if that is impossible."""
+        if self.data or len(data) > self.limit:
+            return False
+        self.data = data
+        self.advance(len(data))
+        return True
 
     def advance(self, count: int) -> None:
         self.filled += count
@@ -81,12 +90,12 @@ class Wave:
 
 
 class Lingering(Generic[T]):
-    """Work on blocks: what is under way, and what has just ended."""
+    """Work on blocks: what is under way, and what has just ended. The latter counts against `share`."""
 
-    def __init__(self) -> None:
+    def __init__(self, share: Share) -> None:
+        self._share = share
         self._items: dict[BlockRef, T] = {}
         self._ended: dict[BlockRef, asyncio.TimerHandle] = {}  # oldest first
-        self._ended_bytes = 0
         self.get = self._items.get
 
     def begin(self, ref: BlockRef, item: T) -> None:
@@ -98,14 +107,14 @@ class Lingering(Generic[T]):
             return
         self.drop(ref)
         if keep:
-            while self._ended and self._ended_bytes + ref.size > LINGER_BYTES:
+            while self._ended and not self._share.fits(ref.size):
                 self.drop(next(iter(self._ended)))
             self._items[ref] = item
             self._ended[ref] = asyncio.get_running_loop().call_later(LINGER_S, self.drop, ref)
-            self._ended_bytes += ref.size
+            self._share.take(ref.size)
 
     def drop(self, ref: BlockRef) -> None:
         self._items.pop(ref, None)
         if (timer := self._ended.pop(ref, None)) is not None:
             timer.cancel()
-            self._ended_bytes -= ref.size
+            self._share.give(ref.size)

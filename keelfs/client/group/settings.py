@@ -28,9 +28,12 @@ class GroupSettings:
     silence_s: float  # the timeout: how long a read waits for members, unless the store is slow (peer_timeout.py)
     deadline_s: float  # the longest wait with a slow store, and for work in the background
     peek_s: float  # how long an owner waits to hear whether the next member has a block
+    is_encrypted: bool = True  # its connections
 
     @classmethod
-    def given(cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int) -> Self | None:
+    def given(
+        cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int, *, is_encrypted: bool = True
+    ) -> Self | None:
         """From the command line; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
         if not name:
             if weight is not None or listen:
@@ -50,7 +53,7 @@ class GroupSettings:
             if listen.endswith("]") or ":" not in listen:
                 address = Address(address.host, 0)
         weight = min(-(-cache_bytes >> 30), WEIGHT_MAX) if weight is None else weight
-        return cls(name, weight, address, timeout_s, 8 * timeout_s, timeout_s / 10)
+        return cls(name, weight, address, timeout_s, 8 * timeout_s, timeout_s / 10, is_encrypted)
 
 
 def seed_of(cache_dir: Path, place: str) -> int:

@@ -1,0 +1,82 @@
+"""The parts of a client's memory that its cache group may use. For the event loop only.
+
+Each kind of work has its own share, so a store that hangs does not delay answers from the disk, and no cycle of waits forms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import Final
+
+from keelfs.client.blocks.memory import BlockMemory
+
+#: Work on a block counts as at least this, because it also takes a connection.
+WORK_BYTES_MIN: Final = 1 << 20
+
+
+class Share:
+    """At most `limit_bytes` of `memory`, or one buffer of any size.
+
+    `member` is the key of the member that decides how long the buffer is needed. It gets more only while it has less than is
+    free. So a member that is frozen takes about half, and the others go on."""
+
+    def __init__(self, limit_bytes: int, memory: BlockMemory) -> None:
+        self.limit_bytes = limit_bytes
+        self.used = 0
+        self._memory = memory
+        self._by_member: dict[bytes, int] = {}
+        self._waiting: dict[asyncio.Future[bool], tuple[int, bytes]] = {}
+
+    def fits(self, size: int, member: bytes = b"") -> bool:
+        free = self.limit_bytes - self.used
+        return not self.used or (size <= free and self._by_member.get(member, 0) < free)
+
+    def take(self, size: int, member: bytes = b"") -> None:
+        """Whether it fits or not."""
+        self.used += size
+        self._memory.reserve(size)
+        if member and (held := self._by_member.pop(member, 0) + size):
+            self._by_member[member] = held
+
+    def give(self, size: int, member: bytes = b"") -> None:
+        self.take(-size, member)
+        for granted, wanted in list(self._waiting.items()):
+            if not granted.done() and self.fits(*wanted):
+                del self._waiting[granted]
+                self.take(*wanted)
+                granted.set_result(True)
+
+    @contextlib.contextmanager
+    def claim(self, size: int, member: bytes = b"") -> Iterator[asyncio.Future[bool]]:
+        """The future is done when the memory has been taken. Leaving the block gives it back, or ends the wait."""
+        granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self.fits(size, member):
+            self.take(size, member)
+            granted.set_result(True)
+        else:
+            self._waiting[granted] = size, member
+        try:
+            yield granted
+        finally:
+            if self._waiting.pop(granted, None) is None:
+                self.give(size, member)
+
+
+class GroupMemory:
+    """`whole`: the memory of the process, in which its data path also keeps blocks. `is_owner`: it keeps blocks for others."""
+
+    def __init__(self, buffer_bytes: int, *, is_owner: bool) -> None:
+        self.whole = BlockMemory(buffer_bytes)
+        self.offers = Share(buffer_bytes // 8, self.whole)  # written blocks on their way to their owners
+        self.received = Share(buffer_bytes // 16, self.whole)  # blocks that this member may still be asked to relay
+        self.loading = Share(buffer_bytes // 4, self.whole)  # blocks on their way to this owner's disk
+        self.loaded = Share(buffer_bytes // 32, self.whole)  # the same, for a moment afterwards
+        self.sending = Share(buffer_bytes // 8, self.whole)  # this owner's answers
+        self._shares = (self.offers, self.received, *((self.loading, self.loaded, self.sending) if is_owner else ()))
+        self.limit_bytes = sum(share.limit_bytes for share in self._shares)
+
+    @property
+    def used(self) -> int:
+        return sum(share.used for share in self._shares)
