@@ -20,6 +20,7 @@ from typing import Final
 from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
 from keelfs.base.clock import LoopClock
+from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
@@ -42,6 +43,9 @@ _LOADS_MAX: Final = 4096  # including those that wait for memory
 _FULL_S: Final = 10.0
 #: An owner retries a failed request only briefly. Its readers wait, and they retry by themselves for the store's whole timeout.
 _RETRYING_S: Final = 1.0
+_WARN_EVERY_S: Final = 30.0
+
+_log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -90,7 +94,7 @@ class Holdings:
         self._loads: Lingering[Load] = Lingering(memory.loaded)
         self.loading = self._loads.get
         self._tasks = BackgroundTasks()
-        self._full_until_s = 0.0
+        self._full_until_s = self._quiet_until_s = 0.0
 
     @property
     def is_full(self) -> bool:
@@ -207,7 +211,7 @@ class Holdings:
         key, urls = self._objects.key(*ref), self._urls
         if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
             return held  # this mount has fetched it for itself
-        with contextlib.suppress(ObjectStoreError):
+        try:
             for get in self._gets:
                 if urls is not None and urls.is_used and (place is None or not await urls.for_reading(ref, place)):
                     break
@@ -217,6 +221,10 @@ class Holdings:
                     self.fetched_bytes += len(data)
                     if held := await self._threads.run(self._hashed, key, data):
                         return held
+        except ObjectStoreError as error:
+            if self._loop.time() >= self._quiet_until_s:
+                self._quiet_until_s = self._loop.time() + _WARN_EVERY_S
+                _log.warning("cannot fetch a block for the cache group", key=key, error=str(error))
         return None
 
     def _hashed(self, key: str, data: Buffer | None) -> Buffer | None:
