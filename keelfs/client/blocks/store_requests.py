@@ -16,7 +16,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from keelfs.base.clock import Clock
+from keelfs.base.clock import Clock, Timer
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
@@ -125,6 +125,7 @@ class StoreRequests:
         """The first result within `left_s`, or the last error."""
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         running: list[asyncio.Future[T]] = []
+        timer: Timer
 
         def start() -> None:
             running.append(self.workers.run(request))
