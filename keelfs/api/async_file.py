@@ -16,9 +16,11 @@ from keelfs.api import names, xattrs
 from keelfs.api.entries import NO_CHANGES, new_times, stat_of
 from keelfs.api.errors import OsErrors
 from keelfs.api.file_handle import FileHandle
+from keelfs.api.lent import THREAD_BYTES, Lent
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import Paths
 from keelfs.api.runner import on_loop, runner
+from keelfs.base import buffers
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.client.attr import size_of
@@ -26,7 +28,7 @@ from keelfs.client.data.file_data import FILE_SIZE_MAX
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from typing_extensions import Buffer
 
@@ -35,9 +37,10 @@ if TYPE_CHECKING:
 
 Range = tuple[int | None, int | None]
 
-#: A long read or write is done in parts of this size, so that it needs little memory and lets other calls run.
-_PART_BYTES: Final = 4 << 20
-_PARTS: Final = 8  # of one read at a time
+#: A long write is done in parts of this size, so that it needs little memory and lets other calls run.
+PART_BYTES: Final = 4 << 20
+#: Of a long read. The client fetches the blocks of one part in parallel. Many small parts would make it read beyond the end.
+_READ_PART_BYTES_MAX: Final = 32 << 20
 RANGES: Final = 32  # at a time
 _LIBC: Final = ctypes.CDLL(None)
 _FLAGS: Final = {
@@ -58,9 +61,10 @@ def flags_of(mode: str) -> int:
     return flags & ~os.O_ACCMODE | os.O_RDWR if "+" in letters else flags
 
 
-def frozen(data: Buffer) -> bytes:
-    """A copy, unless the data is immutable: an interrupted caller may change or free its buffer while the loop reads it."""
-    return data if type(data) is bytes else bytes(memoryview(data))
+def parts_of_read(buffer_bytes: int) -> tuple[int, int]:
+    """The size of a long read's parts, and how many are under way. Read-ahead leaves them a quarter of the buffer."""
+    size = min(max(buffer_bytes // 8 // PART_BYTES, 1) * PART_BYTES, _READ_PART_BYTES_MAX)
+    return size, max(buffer_bytes // 4 // size, 1)
 
 
 class AsyncFile:
@@ -109,59 +113,59 @@ class AsyncFile:
 
     async def write(self, data: Buffer) -> int:
         """Returns the number of bytes."""
-        content = frozen(data)
-        self.position = await self._write_at(content, self.position)
-        return len(content)
+        with Lent.of_data(data) as content:
+            self.position = await self._write_at(content, self.position)
+        return content.size
 
     async def pwrite(self, data: Buffer, offset: int) -> int:
         """As os.pwrite."""
-        content = frozen(data)
-        await self._write_at(content, offset)
-        return len(content)
+        with Lent.of_data(data) as content:
+            await self._write_at(content, offset)
+        return content.size
+
+    @on_loop
+    async def _pieces(self, size: int, offset: int) -> Sequence[buffers.Buffer]:
+        """One request. The result refers to the client's memory, which never changes, so any thread can copy it."""
+        with OsErrors(self.name):
+            return await (await self._ready(reads=True, offset=offset)).read_once(offset, size)
 
     @on_loop
     async def pread(self, size: int, offset: int) -> bytes:
         """As os.pread. `size` -1: to the end. A long read fetches its blocks in parallel."""
         with OsErrors(self.name):
             handle = await self._ready(reads=True, offset=offset)
-            if not 0 <= size <= _PART_BYTES:
+            if not 0 <= size < THREAD_BYTES:
                 left = max(size_of(await handle.getattr()) - offset, 0)
                 size = left if size < 0 else min(size, left)
-            if size <= _PART_BYTES:
-                return b"".join(await handle.read_once(offset, size))
-            whole = io.BytesIO(bytes(size))  # it lends these bytes as a buffer, and returns them without a copy
-            with whole.getbuffer() as view:
+            if size < THREAD_BYTES:
+                return buffers.as_bytes(await handle.read_once(offset, size))
+        whole = buffers.allocate_bytes(size)
+        with whole.getbuffer() as view:
+            if size > PART_BYTES:
                 _ask_for_huge_pages(view)
-                count = await self._read_parts(view, offset)
-            whole.truncate(count)
-            return whole.getvalue()
+            count = await self.preadinto(view, offset)
+        whole.truncate(count)
+        return whole.getvalue()
 
     async def preadinto(self, buffer: Buffer, offset: int) -> int:
         """Like `pread`, into a writable buffer. Returns the number of bytes."""
-        with memoryview(buffer) as given, given.cast("B") as view:
-            return await self._read_into(view, offset)
+        with Lent(buffer) as target:
+            return await self._read_into(target, offset)
 
     @on_loop
-    async def _read_into(self, view: memoryview, offset: int) -> int:
-        """The caller releases the view when it stops waiting. So nothing writes to its memory afterwards."""
-        with OsErrors(self.name):
-            return await self._read_parts(view, offset)
-
-    async def _read_parts(self, view: memoryview, offset: int) -> int:
-        count = len(view)
-        last = max(count // _PART_BYTES - 1, 0) * _PART_BYTES  # it takes the rest too: a short part would not be cached
+    async def _read_into(self, target: Lent, offset: int) -> int:
+        count, (part_bytes, width) = target.size, parts_of_read(self._client.config.buffer_bytes)
+        last = max(count - PART_BYTES, 0) // part_bytes * part_bytes  # it takes a short rest too, which would not be cached
 
         async def fill_part(at: int) -> None:
             nonlocal count
-            handle = await self._ready(reads=True, offset=offset)
-            end = count if at == last else min(at + _PART_BYTES, count)
-            for piece in await handle.read_once(offset + at, end - at) if at < end else ():
-                view[at : at + len(piece)] = piece
-                at += len(piece)
-            if at < end:
-                count = min(count, at)
+            end = count if at == last else min(at + part_bytes, count)
+            if at < end and (reached := await target.fill(at, await self._pieces(end - at, offset + at))) < end:
+                count = min(count, reached)
 
-        await for_each(range(0, last + 1, _PART_BYTES), fill_part, _PARTS)
+        with OsErrors(self.name):
+            await self._ready(reads=True, offset=offset)
+        await for_each(range(0, last + 1, part_bytes), fill_part, width)
         return count
 
     @on_loop
@@ -187,15 +191,17 @@ class AsyncFile:
         return found
 
     @on_loop
-    async def _write_at(self, data: bytes, offset: int) -> int:
+    async def _write_at(self, data: Lent, offset: int) -> int:
         """Write, and return the offset after the data."""
         with OsErrors(self.name):
-            rest = memoryview(data)
+            done = 0
             while True:
                 handle = await self._ready(writes=True, offset=offset)
-                count = await handle.write_once(offset, rest[:_PART_BYTES], kill_privileges=self._kills_privileges)
-                offset, rest = offset + count, rest[count:]
-                if not rest:
+                with data.used() as view:
+                    writing = handle.write_once(offset, view[done : done + PART_BYTES], kill_privileges=self._kills_privileges)
+                count = await writing
+                offset, done = offset + count, done + count
+                if done == data.size:
                     return handle.files.cache.files[self.ino].data.size if self.flags & os.O_APPEND else offset
                 await asyncio.sleep(0)
 
@@ -211,8 +217,8 @@ class AsyncFile:
             except FsError as error:
                 if error.errno != errno.EOPNOTSUPP:
                     raise
-        while at < size and (data := await source.pread(_PART_BYTES, at)):
-            at = await self._write_at(data, at)
+        while at < size and (data := await source.pread(PART_BYTES, at)):
+            at = await self._write_at(Lent(data), at)
 
     @on_loop
     async def stat(self) -> os.stat_result:
@@ -273,7 +279,7 @@ class AsyncFile:
 
     def put_later(self, data: bytes, offset: int) -> None:
         """Write without waiting, in any thread. `close_later` comes after it."""
-        runner().start(partial(self._in_order, partial(self._write_at, data, offset)))
+        runner().start(partial(self._in_order, partial(self._write_at, Lent(data), offset)))
 
     async def _in_order(self, work: Callable[[], Awaitable[object]]) -> None:
         self._order_lock = self._order_lock or asyncio.Lock()

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack, ov
 
 from keelfs.api import admin, names, xattrs
 from keelfs.api.admin import Quota, Watch
-from keelfs.api.async_file import RANGES, AsyncFile, flags_of, frozen, require_size
+from keelfs.api.async_file import RANGES, AsyncFile, flags_of, require_size
 from keelfs.api.client import Connection, top_of_grant
 from keelfs.api.entries import NO_CHANGES, DirEntry, listing, listing_with_attributes, new_times, stat_of
 from keelfs.api.errors import OsErrors
+from keelfs.api.lent import Lent
 from keelfs.api.options import config_of
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import DOTS, Paths, encoded, is_directory
@@ -162,12 +163,13 @@ class AsyncVolume:
 
     async def write_bytes(self, path: AnyPath, data: Buffer, *, exclusive: bool = False) -> int:
         """Create or overwrite a file. With `exclusive`, an existing one is FileExistsError. Returns the number of bytes."""
-        return await self._write(path, frozen(data), "xb" if exclusive else "wb")
+        with Lent.of_data(data) as content:
+            return await self._write(path, content, exclusive)
 
     @on_loop
-    async def _write(self, path: AnyPath, data: bytes, mode: str) -> int:
-        async with await self.open(path, mode) as file:
-            return await file.write(data)
+    async def _write(self, path: AnyPath, data: Lent, exclusive: bool) -> int:
+        async with await self.open(path, "xb" if exclusive else "wb") as file:
+            return await file._write_at(data, 0)  # noqa: SLF001
 
     async def read_text(self, path: AnyPath, encoding: str = "utf-8", errors: str = "strict") -> str:
         """The contents of a file. Line ends are not translated."""

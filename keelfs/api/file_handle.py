@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Sequence
 from typing import Final, Self
 
-from keelfs.base.buffers import Buffer
+from keelfs.base.buffers import Buffer, as_bytes
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
@@ -43,15 +44,16 @@ class FileHandle:
 
     async def read(self, offset: int, size: int) -> bytes:
         """`size` bytes, fewer only at the end of the file."""
-        end = offset + size
-        pieces = [b"".join(await self.read_once(at, min(PIECE_BYTES, end - at))) for at in range(offset, end, PIECE_BYTES)]
-        return b"".join(pieces)
+        end, pieces = offset + size, list[Buffer]()
+        for at in range(offset, end, PIECE_BYTES):
+            pieces += await self.read_once(at, min(PIECE_BYTES, end - at))
+        return as_bytes(pieces) if size < PIECE_BYTES else await asyncio.to_thread(as_bytes, pieces)
 
     def write_once(self, offset: int, data: memoryview, *, kill_privileges: bool = False) -> Awaitable[int]:
-        """One request. Returns the number of bytes written, which falls short just below a quota."""
+        """One request, which copies `data` at once. Gives the number of bytes written; it falls short just below a quota."""
         return result_of(self.files.io.write(self.ino, self.fh, offset, data, kill_privileges))
 
-    async def write(self, offset: int, data: bytes) -> None:
+    async def write(self, offset: int, data: Buffer) -> None:
         """Write all of `data`."""
         view, at = memoryview(data), 0
         while at < len(view):

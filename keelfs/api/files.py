@@ -7,8 +7,10 @@ import os
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final
 
-from keelfs.api.async_file import AsyncFile, frozen
+from keelfs.api.async_file import PART_BYTES, AsyncFile
+from keelfs.api.lent import Lent
 from keelfs.api.runner import blocking, may_wait, runner
+from keelfs.base import buffers
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,7 +31,6 @@ class RawFile(io.RawIOBase):
         self._inner = inner
         self.name, self.ino, self.mode = inner.name, inner.ino, mode
 
-    pread = blocking(AsyncFile.pread)
     stat = blocking(AsyncFile.stat)
     utime = blocking(AsyncFile.utime)
     setxattr = blocking(AsyncFile.setxattr)
@@ -37,11 +38,22 @@ class RawFile(io.RawIOBase):
     publish = blocking(AsyncFile.publish)
     _write_at = blocking(AsyncFile._write_at)  # noqa: SLF001
     _read_into = blocking(AsyncFile._read_into)  # noqa: SLF001
+    _pieces = blocking(AsyncFile._pieces)  # noqa: SLF001
+    _pread = blocking(AsyncFile.pread)
+
+    # The caller's thread copies what a short read returns. For a long one, several threads are faster.
+
+    def pread(self, size: int, offset: int) -> bytes:
+        """As os.pread. `size` -1: to the end. A long read fetches its blocks in parallel."""
+        return buffers.as_bytes(self._pieces(size, offset)) if 0 <= size <= PART_BYTES else self._pread(size, offset)
 
     def preadinto(self, buffer: Buffer, offset: int) -> int:
         """Like `pread`, into a writable buffer. Returns the number of bytes."""
         with memoryview(buffer) as given, given.cast("B") as view:
-            return self._read_into(view, offset)
+            if len(view) <= PART_BYTES:
+                return buffers.fill(view, self._pieces(len(view), offset))
+            with Lent(view) as target:
+                return self._read_into(target, offset)
 
     def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
         """The bytes that each slice [start:stop] selects, read in parallel."""
@@ -49,9 +61,9 @@ class RawFile(io.RawIOBase):
 
     def pwrite(self, data: Buffer, offset: int) -> int:
         """As os.pwrite."""
-        content = frozen(data)
-        self._write_at(content, offset)
-        return len(content)
+        with Lent.of_data(data) as content:
+            self._write_at(content, offset)
+        return content.size
 
     # The position moves in the caller's thread. So a buffer that repeats an interrupted call repeats it at the same place.
 
@@ -69,13 +81,14 @@ class RawFile(io.RawIOBase):
         return count
 
     def write(self, data: Buffer, /) -> int:
-        content, inner = frozen(data), self._inner
+        inner = self._inner
         if may_wait():
-            inner.position = self._write_at(content, self.tell())
-        else:
-            inner.put_later(content, self.tell())
-            inner.position += len(content)
-        return len(content)
+            with Lent.of_data(data) as content:
+                inner.position = self._write_at(content, self.tell())
+            return content.size
+        inner.put_later(copy := bytes(memoryview(data)), self.tell())
+        inner.position += len(copy)
+        return len(copy)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         self.tell()

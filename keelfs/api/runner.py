@@ -27,12 +27,14 @@ from typing import IO, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Ty
 
 from keelfs.base import eager, tasks
 from keelfs.base.log import get_logger, log_as_library
+from keelfs.base.workers import Workers, in_worker
 
 T = TypeVar("T")
 P = ParamSpec("P")
 
 _PAUSE_S: Final = 10.0  # the longest that a fork and the loop wait for each other
 _EXIT_S: Final = 60.0  # the longest that an exit waits to store the data of files that were left open
+_COPIERS_MAX: Final = 16  # more would only wait for the memory
 
 _log = get_logger(__name__)
 _thread_state: Final = threading.local()
@@ -62,7 +64,7 @@ def _as_own_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 def may_wait() -> bool:
     """False in a thread that the client needs. The garbage collector can close a file in any thread."""
-    return not getattr(_thread_state, "is_own", False) and threading.current_thread().name != "block-cache"
+    return not getattr(_thread_state, "is_own", False) and not in_worker()
 
 
 def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
@@ -117,6 +119,7 @@ class Runner:
         self._connecting = tasks.BackgroundTasks(awaited=True)
         self._writers: weakref.WeakKeyDictionary[IO[Any], tuple[object, object]] = weakref.WeakKeyDictionary()  # see `track`
         self.tasks = tasks.BackgroundTasks()
+        self.copiers = Workers("copy", min(len(os.sched_getaffinity(0)), _COPIERS_MAX))
         self._is_exiting = False
         self._deadline_s: float | None = None  # of all calls, while `finish` runs
         self._paused: dict[int, threading.Event] = {}  # by the thread that forks

@@ -9,9 +9,10 @@ import sys
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
-from keelfs.api.async_file import flags_of, frozen
+from keelfs.api.async_file import flags_of
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.api.files import RawFile, check_layers, layered
+from keelfs.api.lent import Lent
 from keelfs.api.runner import blocking, may_wait, runner
 
 if TYPE_CHECKING:
@@ -155,7 +156,8 @@ class Volume:
 
     def write_bytes(self, path: AnyPath, data: Buffer, *, exclusive: bool = False) -> int:
         """Create or overwrite a file. With `exclusive`, an existing one is FileExistsError. Returns the number of bytes."""
-        return runner().call(partial(self._inner.write_bytes, path, frozen(data), exclusive=exclusive))
+        with Lent.of_data(data) as content:
+            return runner().call(partial(self._inner._write, path, content, exclusive))
 
     @overload
     def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: Literal[False] = False) -> list[bytes]: ...

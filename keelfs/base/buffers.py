@@ -7,6 +7,7 @@ view is gone. So no code has to release a buffer, and none can reuse one too ear
 from __future__ import annotations
 
 import ctypes
+import io
 from collections.abc import Sequence
 from typing import Final
 
@@ -24,6 +25,9 @@ _PyBuffer: Final = ctypes.c_void_p * 16  # has room for a Py_buffer, whose first
 _new_bytearray: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
     ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
 )
+_new_bytes: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
+    ("PyBytes_FromStringAndSize", ctypes.pythonapi)
+)
 _get_buffer: Final = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, _PyBuffer, ctypes.c_int)(
     ("PyObject_GetBuffer", ctypes.pythonapi)
 )
@@ -35,6 +39,11 @@ def allocate(size: int) -> memoryview:
     return memoryview(_new_bytearray(None, size))
 
 
+def allocate_bytes(size: int) -> io.BytesIO:
+    """Like `allocate`, for a result of the type `bytes`. Fill and release its `getbuffer`; `getvalue` then copies nothing."""
+    return io.BytesIO(_new_bytes(None, size))
+
+
 def copy(target: memoryview, source: memoryview) -> None:
     """Like `target[:] = source`, for views of bytes that nobody releases meanwhile."""
     size = len(source)
@@ -44,6 +53,15 @@ def copy(target: memoryview, source: memoryview) -> None:
         ctypes.memmove(_address(target), _address(source), size)
 
 
+def fill(target: memoryview, parts: Sequence[Buffer]) -> int:
+    """Copy the parts to the start of `target`, and return their size."""
+    at = 0
+    for part in parts:
+        copy(target[at : at + len(part)], memoryview(part))
+        at += len(part)
+    return at
+
+
 def joined(parts: Sequence[Buffer]) -> Buffer:
     """The parts in one buffer. A single part is not copied."""
     if len(parts) == 1:
@@ -51,11 +69,19 @@ def joined(parts: Sequence[Buffer]) -> Buffer:
     size = sum(map(len, parts))
     if size < LARGE_BYTES:
         return b"".join(parts)
-    whole, at = allocate(size), 0
-    for part in parts:
-        copy(whole[at : at + len(part)], memoryview(part))
-        at += len(part)
+    fill(whole := allocate(size), parts)
     return whole
+
+
+def as_bytes(parts: Sequence[Buffer]) -> bytes:
+    """Like `b"".join`, which would hold the lock for views."""
+    size = sum(map(len, parts))
+    if size < LARGE_BYTES:
+        return b"".join(parts)
+    whole = allocate_bytes(size)
+    with whole.getbuffer() as view:
+        fill(view, parts)
+    return whole.getvalue()
 
 
 def pool_freed_buffers(limit_bytes: int) -> None:

@@ -22,6 +22,15 @@ Arguments = TypeVarTuple("Arguments")
 _log = get_logger(__name__)
 
 
+class _Worker(threading.Thread):
+    pass
+
+
+def in_worker() -> bool:
+    """Whether the calling thread belongs to any Workers."""
+    return isinstance(threading.current_thread(), _Worker)
+
+
 class Workers:
     """Starts up to `most` threads as calls need them. Calls begin in their order. Use the methods on the event loop."""
 
@@ -63,7 +72,7 @@ class Workers:
 
     def _grow(self) -> bool:
         """False if there is no thread at all: the process has too many, or an early release of Python 3.12 is exiting."""
-        thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        thread = _Worker(target=self._work, name=self._name, daemon=True)
         with contextlib.suppress(RuntimeError):
             thread.start()
             self._threads.append(thread)

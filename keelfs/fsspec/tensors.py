@@ -20,7 +20,9 @@ from keelfs.fsspec.filesystem import KeelFileSystem
 
 _LENGTH_BYTES: Final = 8
 _HEADER_BYTES_MAX: Final = 100_000_000  # as in the library
-_WIDTH: Final = 4  # tensors at a time; with more, blocks that were read ahead leave the memory before their turn
+#: Tensors are read in parts, in the order of the file. So the client sees one stream, and reads ahead of it.
+_PART_BYTES: Final = 16 << 20
+_WIDTH: Final = 4  # parts at a time
 _MODULES: Final = {"numpy": "numpy", "np": "numpy", "pt": "torch", "torch": "torch"}
 #: The format's types by their names in numpy and torch.
 _DTYPES: Final = {
@@ -89,11 +91,14 @@ class TensorFile:
     def _read(self, names: list[str]) -> dict[str, Any]:
         memory = {name: self._memory_for(name) for name in names}
 
-        async def fill(name: str) -> None:
-            if await self._file.preadinto(memory[name].data, self._tensors[name].start) != memory[name].size:
+        async def fill(part: tuple[str, int]) -> None:
+            name, at = part
+            target = memory[name][at : at + _PART_BYTES]
+            if await self._file.preadinto(target.data, self._tensors[name].start + at) != target.size:
                 raise ValueError(f"{self._url} was truncated while it was read")
 
-        runner().call(partial(for_each, names, fill, _WIDTH))
+        parts = [(name, at) for name in names for at in range(0, memory[name].size, _PART_BYTES)]
+        runner().call(partial(for_each, parts, fill, _WIDTH))
         return {name: self._shaped(self._tensors[name], memory[name]) for name in names}
 
     def _dtype(self, tensor: _Tensor) -> Any:

@@ -13,6 +13,7 @@ from typing import Final
 from keelfs.api.client import Client, top_of_grant
 from keelfs.api.options import Config
 from keelfs.api.paths import Paths
+from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.slice_service import MetaSliceService
@@ -77,6 +78,7 @@ async def _connect_and_run(
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    pool_freed_buffers(config.buffer_bytes)
     top = await top_of_grant(config)
     client = await Client.start(replace(config, url=top))
     try:

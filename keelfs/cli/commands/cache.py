@@ -7,8 +7,10 @@ from typing import Annotated
 import typer
 
 from keelfs.base.background import Ready
+from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.quantity import parse_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
 from keelfs.cli.commands.mount import reporting
@@ -43,4 +45,5 @@ def cache(
             defaults.access(volume.addresses),
             defaults.store_limits(),
         )
+        pool_freed_buffers(parse_size(defaults.buffer_size))
         uvloop.run(serve(config, ready.tell))

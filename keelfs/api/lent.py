@@ -1,0 +1,85 @@
+"""Lets the client's threads use a caller's memory directly, which saves a copy of each byte."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from typing import TYPE_CHECKING, Final, Self
+
+from keelfs.api.runner import runner
+from keelfs.base import buffers
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from typing_extensions import Buffer
+
+#: A copy of this size is worth the way to another thread.
+THREAD_BYTES: Final = 1 << 20
+
+
+class Lent:
+    """A buffer, for the length of a `with` block in the caller's thread.
+
+    An interrupted call goes on for a while on the loop, but its caller may then change or free the memory. So the block ends
+    only after the copies under way, and none begins later."""
+
+    def __init__(self, buffer: Buffer) -> None:
+        """Raises TypeError unless the buffer is contiguous."""
+        with memoryview(buffer) as given:
+            self._view = given.cast("B")
+        self.size = len(self._view)
+        self._changed = threading.Condition(threading.Lock())
+        self._users = 0
+        self._has_ended = False
+
+    @classmethod
+    def of_data(cls, data: Buffer) -> Self:
+        """For data that is only read. It may have any layout."""
+        with memoryview(data) as given:
+            return cls(given if given.c_contiguous and given.nbytes else given.tobytes())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._changed:
+            self._has_ended = True
+            while self._users:
+                self._changed.wait()
+        self._view.release()
+
+    @contextlib.contextmanager
+    def used(self) -> Iterator[memoryview]:
+        """The bytes, in any thread. The block must not await, or keep a view. ValueError if the caller has left."""
+        with self._changed:
+            if self._has_ended:
+                raise ValueError("the call has been interrupted")
+            self._users += 1
+        try:
+            yield self._view
+        finally:
+            with self._changed:
+                self._users -= 1
+                self._changed.notify()
+
+    async def fill(self, at: int, pieces: Sequence[buffers.Buffer]) -> int:
+        """Copy the pieces to `at`, in parallel threads, and return where they end. For the runner's loop."""
+        copies, start, group = [], at, []
+        for piece in pieces:
+            group.append(piece)
+            at += len(piece)
+            if at - start >= THREAD_BYTES:
+                copies.append(runner().copiers.run(self._copy, start, group))
+                start, group = at, []
+        try:
+            self._copy(start, group)
+        finally:
+            if copies:
+                await asyncio.gather(*copies)
+        return at
+
+    def _copy(self, at: int, pieces: Sequence[buffers.Buffer]) -> None:
+        with self.used() as view:
+            buffers.fill(view[at:], pieces)
