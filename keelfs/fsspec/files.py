@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import posixpath
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
+
+from fsspec.spec import AbstractBufferedFile
 
 from keelfs.api.files import BUFFER_BYTES, RawFile
 from keelfs.api.runner import may_wait, runner
@@ -72,6 +75,46 @@ def _reopen(fs: AbstractFileSystem, path: str, position: int) -> Reader:
     file: Reader = fs.open(path)
     file.seek(position)
     return file
+
+
+class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no types
+    """For `blockcache::`, which replaces `cache` with a sparse local file and a set of the blocks in it."""
+
+    def __init__(self, reader: Reader, block_size: int | None, size: int | None) -> None:
+        """`size`: that of the local file, if there is one."""
+        self._reader = reader
+        super().__init__(
+            reader.fs, reader.path, "rb", block_size, cache_type="none", size=reader.size if size is None else size
+        )
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        data = self._reader.raw.pread(max(end - start, 0), start)
+        if start + len(data) < min(end, self.size):
+            raise OSError(errno.ESTALE, "The file is shorter than its cached copy; clear the cache", self.full_name)
+        return data
+
+    def read(self, length: int | None = -1) -> bytes:
+        """fsspec counts blocks whose fetch has failed, and one beyond the end. Later reads would get zeros for missing ones."""
+        left = max(self.size - self.loc, 0)
+        length = left if length is None or length < 0 else min(length, left)
+        blocks = getattr(self.cache, "blocks", None)
+        if blocks is None:
+            return cast("bytes", super().read(length))
+        self.cache.multi_fetcher = None  # it opens the file for each read, which prevents read-ahead, and it hides errors
+        missing = set(range(self.loc // self.blocksize, (self.loc + length) // self.blocksize + 1)) - blocks
+        try:
+            data: bytes = super().read(length)
+            missing = {number for number in missing if number * self.blocksize >= self.size}
+            return data
+        finally:
+            blocks -= missing
+
+    def close(self) -> None:
+        super().close()
+        self._reader.close()
+
+    def __reduce__(self) -> tuple[Callable[..., Reader], tuple[Any, ...]]:
+        return _reopen, (self.fs, self.path, self.tell())
 
 
 class _RawDraft(RawFile):

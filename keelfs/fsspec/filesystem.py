@@ -9,6 +9,7 @@ import errno
 import os
 import posixpath
 import re
+import secrets
 import shutil
 import stat
 from collections import Counter, defaultdict
@@ -27,11 +28,11 @@ from keelfs.api.parallel import for_each
 from keelfs.api.runner import runner
 from keelfs.client.volume_url import SCHEME
 from keelfs.fsspec import patterns
-from keelfs.fsspec.files import DeferredWriter, Draft, Reader
+from keelfs.fsspec.files import BlockReader, DeferredWriter, Draft, Reader
 from keelfs.fsspec.volumes import volumes_for, with_urls
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterator
 
     from fsspec.callbacks import Callback
     from fsspec.transaction import Transaction
@@ -277,9 +278,12 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         file.name = self.unstrip_protocol(path)
         return file
 
-    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> IO[bytes]:
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any) -> IO[bytes]:
         if mode == "rb":
-            return runner().call(partial(self._open_reader, path))
+            reader = runner().call(partial(self._open_reader, path))
+            if options.get("cache_type") == "none" and "size" in options:  # as `blockcache::` asks
+                return BlockReader(reader, options.get("block_size"), options["size"])
+            return reader
         if autocommit:
             file = layered(RawFile(runner().call(partial(self.open_async, path, mode)), mode), mode, -1, None, None, None)
             runner().track(file, id(self._volumes))
@@ -511,8 +515,24 @@ def _info_of(path: str, found: os.stat_result, is_link: bool) -> Info:
     }
 
 
-def _local_file(target: Any) -> contextlib.AbstractContextManager[IO[bytes]]:
+@contextlib.contextmanager
+def _local_file(target: Any) -> Iterator[IO[bytes]]:
+    """A regular file appears whole or not at all: `simplecache::` takes any file that exists for a complete copy."""
     if isfilelike(target):
-        return contextlib.nullcontext(target)
-    os.makedirs(os.path.dirname(target) or ".", exist_ok=True)
-    return open(target, "wb")
+        yield target
+        return
+    if os.path.islink(target) or (os.path.exists(target) and not os.path.isfile(target)):
+        with open(target, "wb") as file:
+            yield file
+        return
+    os.makedirs(directory := os.path.dirname(target) or ".", exist_ok=True)
+    draft = os.path.join(directory, f".keelfs-download-{secrets.token_hex(8)}")
+    try:
+        with open(draft, "xb") as file:
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copymode(target, draft)
+            yield file
+        os.replace(draft, target)
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(draft)
