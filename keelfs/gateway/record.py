@@ -1,20 +1,24 @@
 """What a gateway knows of a file beyond its attributes: the ETag, and the headers of its upload. It is an extended attribute.
 
-The ETag and the checksum count only for the contents that they were computed from. Other files, such as those that a mount
-wrote, get an ETag from their version: nobody has to read them for it.
+The ETag, the checksum and the parts count only for the contents that they were computed from. Other files, such as those
+that a mount wrote, get an ETag from their version: nobody has to read them for it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import operator
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.client.attr import data_version_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from keelfs.client.attr import Attr
     from keelfs.gateway.tree import Tree
 
@@ -25,6 +29,11 @@ STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "
 _NAME: Final = re.compile(rf"{'|'.join(STANDARD)}|({META}|{CHECKSUM})[-!#$%&'*+.^_`|~0-9a-z]*")
 _VALUE: Final = re.compile(r"([!-~\x80-\xff]([\t -~\x80-\xff]*[!-~\x80-\xff])?)?")
 _ETAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+PARTS_MAX: Final = 10_000
+_RUNS_MAX: Final = 2000  # so that the attribute has room for them, and for the headers
+
+#: The parts of a multipart upload, in runs: the size of a part, and how many in a row have it.
+Parts = tuple[tuple[int, int], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,10 +41,23 @@ class Record:
     etag: str  # without quotes
     headers: dict[str, str] = field(default_factory=dict)
     upload: str = ""  # the multipart upload that made the file
+    parts: Parts = ()  # none: the object counts as one part
 
     def encode(self, attr: Attr) -> bytes:
         fields = {"version": data_version_of(attr), "etag": self.etag, "headers": self.headers, "upload": self.upload}
-        return json.dumps(fields, separators=(",", ":")).encode()
+        return json.dumps(fields | ({"parts": self.parts} if self.parts else {}), separators=(",", ":")).encode()
+
+
+def parts_of(sizes: Iterable[int]) -> Parts:
+    """None are kept if their sizes change too often."""
+    runs = tuple((size, len(list(run))) for size, run in groupby(sizes))
+    return runs if len(runs) <= _RUNS_MAX else ()
+
+
+def _checked_parts(stored: Any, file_bytes: int) -> Parts:
+    runs = tuple((operator.index(size), operator.index(count)) for size, count in stored)
+    is_sane = all(size >= 0 and count > 0 for size, count in runs) and sum(count for _, count in runs) <= PARTS_MAX
+    return runs if is_sane and sum(size * count for size, count in runs) == file_bytes else ()
 
 
 def is_value(text: str) -> bool:
@@ -56,7 +78,9 @@ def decode(value: bytes, attr: Attr) -> Record:
         fields = json.loads(value or b"0")
         headers = {name: text for name, text in fields["headers"].items() if _NAME.fullmatch(name) and is_value(text)}
         if fields["version"] == data_version_of(attr) and _ETAG.fullmatch(fields["etag"]):
-            return Record(fields["etag"], headers, str(fields["upload"]))
+            return Record(
+                fields["etag"], headers, str(fields["upload"]), _checked_parts(fields.get("parts", ()), attr.fields.size)
+            )
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         headers = {}
     return Record(derived_etag(attr), {name: text for name, text in headers.items() if not name.startswith(CHECKSUM)})

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keelfs import web_server
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
+from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.config.settings import settings
 from keelfs.gateway import serving
+from keelfs.gateway.access_log import AccessLog
 from keelfs.gateway.tenants import Tenants
+from keelfs.gateway.traffic import Traffic
 from keelfs.gateway.tree import Tree
 
 if TYPE_CHECKING:
@@ -29,6 +32,25 @@ if TYPE_CHECKING:
 
     from keelfs.api.options import Config
     from keelfs.gateway.keys import AccessKey
+
+
+class Gateway(NamedTuple):
+    """What the metrics are read from."""
+
+    traffic: Traffic
+    tenants: Tenants[Any]
+    log: AccessLog | None
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayConfig:
+    protocol: str  # s3 or webdav
+    url: str
+    keys: Path
+    https_cert: Path | None = None
+    https_key: Path | None = None
+    access_log: str = ""
+    exporter: Callable[[Gateway], contextlib.AbstractAsyncContextManager[object]] | None = None  # serves its metrics
 
 
 def _access(key: AccessKey, own: Config) -> Access:
@@ -69,26 +91,23 @@ def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[
     return WebDavGateway(shares), shares
 
 
-async def run(
-    protocol: str,
-    url: str,
-    keys: Path,
-    listening: socket.socket,
-    https: tuple[Path | None, Path | None],
-    ready: Callable[[], None],
-) -> None:
-    """Until SIGTERM or Ctrl-C. `protocol`: s3 or webdav. `https`: certificate and key. Raises ClientError."""
+async def run(config: GatewayConfig, listening: socket.socket, ready: Callable[[], None]) -> None:
+    """Until SIGTERM or Ctrl-C. Raises ClientError."""
     try:
-        own = replace(config_of(url, {}), transient=True)
+        own = replace(config_of(config.url, {}), transient=True)
     except (ValueError, OSError) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
-    app, tenants = _assemble(protocol, keys, own)
-    config = serving.configure(app, *https)
-    try:
+    pool_freed_buffers(own.buffer_bytes)
+    app, tenants = _assemble(config.protocol, config.keys, own)
+    async with contextlib.AsyncExitStack() as stack:
+        log = stack.enter_context(contextlib.closing(AccessLog(config.access_log))) if config.access_log else None
+        traffic = Traffic(None if log is None else log.add)
+        http = serving.configure(app, config.https_cert, config.https_key, traffic.observing)
+        if config.exporter is not None:
+            await stack.enter_async_context(config.exporter(Gateway(traffic, tenants, log)))
+        stack.push_async_callback(tenants.close)
         await tenants.start()
         async with asyncio.TaskGroup() as tasks:
             following = tasks.create_task(tenants.run())
-            await web_server.serve(config, listening, ready)
+            await web_server.serve(http, listening, ready)
             following.cancel()
-    finally:
-        await tenants.close()

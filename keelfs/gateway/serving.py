@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import h11
 import uvicorn
@@ -16,7 +16,7 @@ from keelfs.base.errors import FsError
 from keelfs.web_server import http_config
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
     from pathlib import Path
 
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -42,6 +42,11 @@ class _Parser(h11.Connection):
         event = super().next_event()
         self.is_holding = isinstance(event, h11.Request) and any(name == b"transfer-encoding" for name, _ in event.headers)
         return event
+
+    def send(self, event: h11.Event) -> Any:
+        """h11 would copy each piece of a body."""
+        parts = self.send_with_data_passthrough(event)
+        return None if parts is None else parts[0] if len(parts) == 1 else b"".join(parts)
 
 
 class _Connection(H11Protocol):
@@ -166,9 +171,11 @@ def _guarded(app: ASGIApp) -> ASGIApp:
     return guarded
 
 
-def configure(app: ASGIApp, cert: Path | None, key: Path | None) -> uvicorn.Config:
-    """With a certificate, for HTTPS. Raises ClientError."""
+def configure(
+    app: ASGIApp, cert: Path | None, key: Path | None, observing: Callable[[ASGIApp], ASGIApp] = lambda app: app
+) -> uvicorn.Config:
+    """With a certificate, for HTTPS. `observing` also sees the requests that never reach `app`. Raises ClientError."""
     descriptor_limit.raised(CONNECTIONS_MAX)
-    config = http_config(_guarded(app), _Connection, cert, key, stop_s=STOP_S + 2)
+    config = http_config(observing(_guarded(app)), _Connection, cert, key, stop_s=STOP_S + 2)
     config.timeout_keep_alive = int(SILENCE_S)
     return config

@@ -55,6 +55,10 @@ class Tenant(Generic[State]):
         self._cut_off_s = 0.0
         self._is_closed = False
 
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and self._connection[0].is_connected
+
     @contextlib.contextmanager
     def admitted(self) -> Iterator[None]:
         """Counts a request. EBUSY if the key has too many."""
@@ -115,9 +119,12 @@ class Tenants(Generic[State]):
     def get(self, name: str) -> Tenant[State] | None:
         return self._tenants.get(name)
 
+    def all(self) -> list[Tenant[State]]:
+        return list(self._tenants.values())
+
     async def start(self) -> None:
         """Raises ClientError if no key works: then the fault is not with one key."""
-        tenants = list(self._tenants.values())
+        tenants = self.all()
         await asyncio.gather(*(one.connect() for one in tenants))
         failures = [one.failure for one in tenants if one.failure is not None]
         if failures and len(failures) == len(tenants):

@@ -16,12 +16,13 @@ import fcntl
 import os
 import stat
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.api.entries import batches
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.api.paths import Paths, is_directory
+from keelfs.base.buffers import Buffer, joined
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
@@ -66,23 +67,26 @@ class File(FileHandle):
         self.attr = attr
         self.size = size_of(attr)
 
-    async def read_exactly(self, offset: int, size: int) -> bytes:
-        """ESTALE if a mount has changed the contents."""
-        data = await self.read(offset, size)
+    async def read_exactly(self, offset: int, size: int) -> Sequence[Buffer]:
+        """Views of the client's memory. ESTALE if a mount has changed the contents."""
+        data = await self.read_once(offset, size)
         await self._require_unchanged()
-        if len(data) != size:
+        if sum(map(len, data)) != size:
             raise FsError(errno.ESTALE, "the file was shortened while it was read")
         return data
 
-    async def pieces(self, start: int, stop: int) -> AsyncIterator[bytes]:
-        for offset in range(start, stop, PIECE_BYTES):
-            yield await self.read_exactly(offset, min(PIECE_BYTES, stop - offset))
+    async def pieces(self, start: int, stop: int) -> AsyncIterator[Buffer]:
+        """They end at multiples of PIECE_BYTES. So most lie in one block, and need no copy."""
+        while start < stop:
+            end = min(start - start % PIECE_BYTES + PIECE_BYTES, stop)
+            yield joined(await self.read_exactly(start, end - start))
+            start = end
 
     async def _require_unchanged(self) -> None:
         if data_version_of(await self.getattr()) != data_version_of(self.attr):
             raise FsError(errno.ESTALE, "the file was changed while it was read")
 
-    async def append(self, data: bytes) -> None:
+    async def append(self, data: Buffer) -> None:
         await self.write(self.size, data)
         self.size += len(data)
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from keelfs import __version__
 from keelfs.metrics import leader, node, reports
 from keelfs.metrics.metric import Group, Metric
-from keelfs.metrics.process import PROCESS
+from keelfs.metrics.process import BUILD, PROCESS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,9 +30,7 @@ class Mount(NamedTuple):
 _SESSION: Final[Group[Mount, MetaClient]] = Group(
     lambda mount: mount.meta,
     (
-        Metric(
-            "keelfs_build_info", "gauge", "Always 1. The label gives the version.", lambda _: {__version__: 1}, ("version",)
-        ),
+        BUILD,
         Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to the leader.", lambda it: it.connected),
         Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.attachment.certificate_expires_s or None),
     ),

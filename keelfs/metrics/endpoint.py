@@ -1,4 +1,4 @@
-"""Answers `GET /metrics` on the event loop of a server or mount. A server also answers `GET /ready`, for probes without TLS.
+"""Answers `GET /metrics` on the event loop of a process. A server also answers `GET /ready`, for probes without TLS.
 
 The HTTP server of prometheus-client starts a thread for every connection, without a limit, and would read state that belongs to
 the event loop. This one has the limits of the other ports.
@@ -12,7 +12,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
-from keelfs.base.exit_codes import ServerExitCode
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
 from keelfs.metaserver.config import ServerError, split_address
 from keelfs.metaserver.port.listener import Listener, Opening, PortLimits
@@ -64,6 +65,16 @@ async def serving(
         yield port
     finally:
         await listener.close(0)
+
+
+@contextlib.asynccontextmanager
+async def serving_in_client(address: str, metrics: Sequence[Group[Source, Any]], source: Source) -> AsyncIterator[None]:
+    """The same for a mount or a gateway. Raises ClientError."""
+    try:
+        async with serving(address, metrics, source):
+            yield
+    except ServerError as error:
+        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
 
 
 class _Scrape(asyncio.Protocol):

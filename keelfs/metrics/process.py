@@ -6,8 +6,12 @@ from typing import Any, Final
 
 from prometheus_client import ProcessCollector
 
+from keelfs import __version__
 from keelfs.metrics.metric import Group, Kind, Metric
 
+BUILD: Final[Metric[Any]] = Metric(
+    "keelfs_build_info", "gauge", "Always 1. The label gives the version.", lambda _: {__version__: 1}, ("version",)
+)
 _COLLECTOR: Final = ProcessCollector(registry=None)
 _ROWS: Final[tuple[tuple[str, Kind, str], ...]] = (
     ("process_cpu_seconds_total", "counter", "CPU time of the process."),

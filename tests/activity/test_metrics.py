@@ -13,6 +13,7 @@ import pytest
 from bench.sessions.reports import latency
 from keelfs.core import entry as ops
 from keelfs.core.cluster import mirror
+from keelfs.gateway.metrics import GATEWAY
 from keelfs.metaserver.activity import totals
 from keelfs.metaserver.activity.tally import Tally
 from keelfs.metrics import catalog, endpoint
@@ -35,7 +36,12 @@ WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "s
 
 
 @pytest.mark.parametrize(
-    ("groups", "headings"), [(catalog.SERVER, (*OF_LEADERS, OF_MIRRORS)), (catalog.MOUNT, ("Every process", "A mount"))]
+    ("groups", "headings"),
+    [
+        (catalog.SERVER, (*OF_LEADERS, OF_MIRRORS)),
+        (catalog.MOUNT, ("Every process", "A mount")),
+        (GATEWAY, ("Every process", "A gateway")),
+    ],
 )
 def test_the_document_has_every_metric_and_no_other(groups, headings):
     declared = {one.name: Row(one.kind, frozenset(one.labels), one.meaning) for group in groups for one in group.metrics}

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -15,6 +16,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.cli.command import Group
+from keelfs.cli.commands.shared_options import MetricsOption
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.metaserver.config import ServerError, is_loopback, split_address
@@ -28,6 +30,10 @@ class Options:
     https_cert: Annotated[Path | None, typer.Option(help="Serve HTTPS with this certificate.")] = None
     https_key: Annotated[Path | None, typer.Option(help="Private key of that certificate.")] = None
     plain_http: Annotated[bool, typer.Option("--plain-http", help="Serve other machines without HTTPS.")] = False
+    metrics: MetricsOption = ""
+    access_log: Annotated[
+        str, typer.Option(metavar="FILE", help="Append a line of JSON for each request; - is stdout.", show_default="off")
+    ] = ""
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1
 
 
@@ -49,11 +55,17 @@ def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
     extras.require("gateway")
     import uvloop
 
-    from keelfs.gateway.running import run
+    from keelfs.gateway.running import GatewayConfig, run
     from keelfs.web_server import on_port
 
     configure_logs(settings().log_level, settings().log_format, None)
     host, port = _address(listen, options)
+    config = GatewayConfig(protocol, url, options.keys, options.https_cert, options.https_key, options.access_log)
+    if options.metrics:
+        from keelfs.gateway.metrics import GATEWAY
+        from keelfs.metrics.endpoint import serving_in_client
+
+        config = replace(config, exporter=partial(serving_in_client, options.metrics, GATEWAY))
     with on_port(host, port) as listening:
 
         def ready() -> None:
@@ -61,7 +73,7 @@ def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
             say(f"serving {url} over {_NAMES[protocol]} at {origin}")
             Ready(options.ready_fd).tell()
 
-        uvloop.run(run(protocol, url, options.keys, listening, (options.https_cert, options.https_key), ready))
+        uvloop.run(run(config, listening, ready))
 
 
 def _address(listen: str, options: Options) -> tuple[str, int]:

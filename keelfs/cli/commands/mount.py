@@ -27,7 +27,7 @@ from keelfs.config.mounted import MountRecord, log_path, socket_path, state_path
 from keelfs.config.settings import settings, token_environment
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from keelfs.client.session.meta_client import MetaClient
     from keelfs.client.squash import Squash
@@ -227,16 +227,12 @@ def _tracing(from_s: float, meta: MetaClient, statistics: Statistics | None) -> 
     return tracing(statistics, from_s)
 
 
-@contextlib.asynccontextmanager
-async def _serving_metrics(address: str, meta: MetaClient, statistics: Statistics | None) -> AsyncIterator[None]:
-    from keelfs.metaserver.config import ServerError
+def _serving_metrics(
+    address: str, meta: MetaClient, statistics: Statistics | None
+) -> contextlib.AbstractAsyncContextManager[None]:
     from keelfs.metrics import catalog, endpoint
 
-    try:
-        async with endpoint.serving(address, catalog.MOUNT, catalog.Mount(meta, statistics)):
-            yield
-    except ServerError as error:
-        raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
+    return endpoint.serving_in_client(address, catalog.MOUNT, catalog.Mount(meta, statistics))
 
 
 def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:

@@ -21,18 +21,20 @@ from keelfs.gateway.s3.errors import S3Error, translated
 from keelfs.gateway.s3.request import Reply, Request, document, elements, split
 from keelfs.gateway.s3.signature import UNSIGNED, Signer, claim_of
 from keelfs.gateway.serving import abort_connection, begin, is_gone, respond
+from keelfs.gateway.traffic import notes_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from starlette.types import Receive, Scope, Send
 
+    from keelfs.base.buffers import Buffer
     from keelfs.gateway.s3.call import Memory
     from keelfs.gateway.tenants import Tenants
 
 log = get_logger(__name__)
 
-#: By the method, what the path names, and the parameters that choose the operation.
+#: By the method, what the path names, and the parameters that choose the operation. Metrics and the access log show the names.
 ROUTES: Final[dict[tuple[str, ...], Callable[[Call], Awaitable[Reply]]]] = {
     ("GET", "service"): bucket_calls.list_buckets,
     ("PUT", "bucket"): bucket_calls.create_bucket,
@@ -45,7 +47,9 @@ ROUTES: Final[dict[tuple[str, ...], Callable[[Call], Awaitable[Reply]]]] = {
     ("GET", "bucket", "uploads"): multipart_calls.list_uploads,
     ("POST", "bucket", "delete"): object_calls.delete_objects,
     ("GET", "object"): object_calls.get_object,
-    ("HEAD", "object"): object_calls.get_object,
+    ("GET", "object", "partNumber"): object_calls.get_object,
+    ("HEAD", "object"): object_calls.head_object,
+    ("HEAD", "object", "partNumber"): object_calls.head_object,
     ("PUT", "object"): object_calls.put_object,
     ("DELETE", "object"): object_calls.delete_object,
     ("GET", "object", "tagging"): object_calls.get_tagging,
@@ -104,13 +108,15 @@ class S3Gateway:
         self._clock = clock
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request_id = secrets.token_hex(8)
+        notes = notes_of(scope)
+        request_id = notes.request_id = secrets.token_hex(8)
         with contextlib.ExitStack() as stack:
             try:
                 reply = await self._handle(scope, receive, stack)
                 first = reply.body if reply.stream is None else await anext(reply.stream, b"")  # its error can still be told
             except (FsError, S3Error) as cause:
                 error = translated(cause)
+                notes.error = error.code
                 if error.status == 500:
                     log.warning(
                         "a request failed", request=request_id, method=scope["method"], path=scope["path"], why=str(error)
@@ -119,7 +125,7 @@ class S3Gateway:
                 first = reply.body
             headers = [*reply.headers.items(), ("x-amz-request-id", request_id)]
             if "content-length" not in reply.headers:
-                await respond(send, reply.status, headers, first)
+                await respond(send, reply.status, headers, reply.body)
                 return
             await begin(send, reply.status, headers)
             await _stream(scope, send, first, reply)
@@ -132,15 +138,17 @@ class S3Gateway:
             raise S3Error("InvalidAccessKeyId", "the gateway does not know this access key")
         signer = Signer(claim, tenant.key.secret)
         signer.require_request(request)
+        notes_of(scope).key = claim.key
         bucket, key = split(request.path)
         handler = handler_of(request, bucket, key)
+        notes_of(scope).operation = handler.__name__
         stack.enter_context(tenant.admitted())
         body = Body(request.headers_with_checksums, receive, claim.payload, signer)
         tree, memory = await tenant.connected()
         return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, time.monotonic(), stack))
 
 
-async def _stream(scope: Scope, send: Send, first: bytes, reply: Reply) -> None:
+async def _stream(scope: Scope, send: Send, first: Buffer, reply: Reply) -> None:
     try:
         await send({"type": "http.response.body", "body": first, "more_body": True})
         while reply.stream is not None and not is_gone(scope) and (piece := await anext(reply.stream, b"")):

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from starlette.types import Receive
 
+    from keelfs.base.buffers import Buffer
     from keelfs.gateway.s3.signature import Signer
 
 _LINE_MAX: Final = 256
@@ -31,6 +32,7 @@ _TRAILERS_MAX: Final = 8
 _IN_THREAD: Final = 128 << 10
 _SMALL_CHUNKS_MAX: Final = 1024
 _SMALL: Final = 1024
+_PIECE_PARTS_MAX: Final = 1024  # or a client that sends single bytes would fill the memory with objects
 _CHUNK: Final = re.compile(r"([0-9a-fA-F]{1,16})(?:;chunk-signature=([0-9a-f]{64}))?")
 #: x-amz-content-sha256 of aws-chunked bodies, and whether their chunks are signed.
 _CHUNKED: Final = {
@@ -43,10 +45,10 @@ _CHUNKED: Final = {
 class _Crc:
     """With the interface of hashlib."""
 
-    def __init__(self, extend: Callable[[bytes, int], int], size: int) -> None:
+    def __init__(self, extend: Callable[[Buffer, int], int], size: int) -> None:
         self._extend, self._size, self._value = extend, size, 0
 
-    def update(self, data: bytes) -> None:
+    def update(self, data: Buffer) -> None:
         self._value = self._extend(data, self._value)
 
     def digest(self) -> bytes:
@@ -77,13 +79,13 @@ class Digests:
         self.md5 = hashlib.md5(usedforsecurity=False)
         self.sha256 = hashlib.sha256() if sha256 else None
 
-    async def add(self, data: bytes) -> None:
+    async def add(self, data: Buffer) -> None:
         if len(data) < _IN_THREAD:
             self._add(data)
         else:
             await asyncio.to_thread(self._add, data)
 
-    def _add(self, data: bytes) -> None:
+    def _add(self, data: Buffer) -> None:
         for one in (self.md5, self.sha256, *self._checksums.values()):
             if one is not None:
                 one.update(data)
@@ -120,7 +122,7 @@ class Body:
         is_chunked = self._payload in _CHUNKED
         declared = self._headers.get("x-amz-decoded-content-length" if is_chunked else "content-length")
         length = None if declared is None else number(declared, "the length")
-        md5, count, piece = _content_md5(self._headers), 0, bytearray()
+        md5, count, given, parts = _content_md5(self._headers), 0, 0, list[bytes]()
         too_large = S3Error("EntityTooLarge", f"the body of this request has at most {most} bytes")
         if length is not None and length > most:
             raise too_large
@@ -128,12 +130,12 @@ class Body:
             count += len(data)
             if count > most:
                 raise too_large
-            piece += data
-            if len(piece) >= PIECE_BYTES:
-                await digests.add(full := bytes(piece))
-                piece.clear()
+            parts.append(data)
+            if count - given >= PIECE_BYTES or len(parts) >= _PIECE_PARTS_MAX:
+                full, parts, given = b"".join(parts), [], count  # from 1 MiB on, this releases the interpreter lock
+                await digests.add(full)
                 yield full
-        await digests.add(last := bytes(piece))
+        await digests.add(last := b"".join(parts))
         if length not in (None, count):
             raise S3Error("IncompleteBody", f"the body has {count} bytes instead of {length}")
         if digests.sha256 is not None and digests.sha256.hexdigest() != self._payload:
@@ -194,9 +196,14 @@ class Body:
         self._buffer += await self._next()
 
     async def _take(self, most: int) -> bytes:
+        if not self._buffer and self._has_more:
+            data = await self._next()
+            if 0 < len(data) <= most:  # as within a large chunk; it needs no copy
+                return data
+            self._buffer += data
         while not self._buffer:
             await self._fill()
-        data = bytes(self._buffer[:most])
+        data = bytes(memoryview(self._buffer)[:most])
         del self._buffer[:most]
         return data
 

@@ -19,7 +19,7 @@ _CODES: Final = {
     409: ("BucketNotEmpty", "KeyConflict"),
     411: ("MissingContentLength",),
     412: ("PreconditionFailed",),
-    416: ("InvalidRange",),
+    416: ("InvalidPartNumber", "InvalidRange"),
     500: ("InternalError",),
     501: ("NotImplemented",),
     503: ("ServiceUnavailable", "SlowDown"),

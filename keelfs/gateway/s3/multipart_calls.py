@@ -10,18 +10,17 @@ from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
-from keelfs.gateway.record import CHECKSUM, Record, record_of
+from keelfs.gateway.record import CHECKSUM, Record, parts_of, record_of
 from keelfs.gateway.s3.body import Digests
 from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.s3.bucket_calls import PAGE_MAX, shown
 from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, receive_into
+from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, part_number_of, receive_into
 from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
 from keelfs.gateway.s3.uploads import Part, Upload
 from keelfs.gateway.tree import GONE, File, ignoring
 
-PART_NUMBER_MAX: Final = 10_000
 PART_MIN: Final = 5 << 20
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
 
@@ -38,9 +37,7 @@ async def create_upload(call: Call) -> Reply:
 
 
 async def upload_part(call: Call) -> Reply:
-    bucket, upload, part_number = await call.bucket(), _upload(call), call.request.number("partNumber", 0)
-    if not 0 < part_number <= PART_NUMBER_MAX:
-        raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PART_NUMBER_MAX}")
+    bucket, upload, part_number = await call.bucket(), _upload(call), part_number_of(call)
     is_copy = "x-amz-copy-source" in call.request.headers
     with contextlib.ExitStack() as stack:
         file = stack.enter_context(await bucket.unnamed(call.key))
@@ -96,7 +93,8 @@ async def _complete(call: Call, bucket: Bucket, upload: Upload, listed: list[Ele
             for part in parts:
                 await file.append_from(part.file, 0, part.file.size)
             await file.sync()
-            made = Record(f"{md5.hexdigest()}-{len(parts)}", upload.headers | await _checksums(call, file), upload.id)
+            headers, sizes = upload.headers | await _checksums(call, file), parts_of(part.file.size for part in parts)
+            made = Record(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
             made = await bucket.publish(file, call.key, made, bucket.condition(asked))
             call.memory.uploads.end(upload)
             return made

@@ -6,12 +6,13 @@ import asyncio
 import calendar
 import mimetypes
 import re
+from dataclasses import replace
 from email.utils import formatdate, parsedate
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from keelfs.base.errors import FsError
-from keelfs.gateway.record import CHECKSUM, META, STANDARD, Record, is_value, matches, record_of
+from keelfs.gateway.record import CHECKSUM, META, PARTS_MAX, STANDARD, Parts, Record, is_value, matches, record_of
 from keelfs.gateway.s3.bucket import EMPTY_ETAG
 from keelfs.gateway.s3.errors import S3Error, translated
 from keelfs.gateway.s3.request import Reply, clamped, document, elements, nested, parsed, split, timestamp
@@ -81,9 +82,31 @@ def _range(header: str, size: int) -> tuple[int, int] | None:
     return start, min(size, int(found[2]) + 1) if found[1] and found[2] else size
 
 
+def part_number_of(call: Call) -> int:
+    number = call.request.number("partNumber", 0)
+    if not 0 < number <= PARTS_MAX:
+        raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
+    return number
+
+
+def _part(parts: Parts, number: int) -> tuple[int, int]:
+    """Start and stop. The parts of a complete object count from 1, whatever numbers they had in its upload."""
+    start = passed = 0
+    for size, count in parts:
+        if number <= passed + count:
+            return start + (number - passed - 1) * size, start + (number - passed) * size
+        start, passed = start + count * size, passed + count
+    raise S3Error("InvalidPartNumber", f"the last part of the object has the number {passed}")
+
+
+async def head_object(call: Call) -> Reply:
+    return await get_object(call)
+
+
 async def get_object(call: Call) -> Reply:
-    """Also HEAD."""
-    asked = call.request.headers
+    asked, number = call.request.headers, part_number_of(call) if "partNumber" in call.request.query else 0
+    if number and "range" in asked:
+        raise S3Error("InvalidRequest", "give either a Range or a partNumber")
     attr, found, file = await _object(call, await call.bucket(), call.key, opened=call.request.method == "GET")
     size = 0 if call.key.endswith(b"/") else attr.fields.size
     headers = {"etag": f'"{found.etag}"', "last-modified": formatdate(clamped(attr.fields.mtime_s), usegmt=True)}
@@ -91,8 +114,12 @@ async def get_object(call: Call) -> Reply:
         return Reply(304, headers)
     is_same = asked.get("if-range", headers["etag"]) in headers.values()  # If-Range names the ETag or the date
     part = _range(asked.get("range", ""), size) if is_same else None
+    if number:
+        part = _part(found.parts or ((size, 1),), number)
+        if found.parts:
+            headers["x-amz-mp-parts-count"] = str(sum(count for _, count in found.parts))
     start, stop = part or (0, size)
-    with_checksum = part is None and f"{CHECKSUM}mode" in asked
+    with_checksum = (part is None or (number and stop - start == size)) and f"{CHECKSUM}mode" in asked
     kind, packing = mimetypes.guess_type("/" + call.key.decode())
     headers |= {"accept-ranges": "bytes", "content-type": kind if kind and not packing else "application/octet-stream"}
     headers |= {name: value for name, value in found.headers.items() if with_checksum or not name.startswith(CHECKSUM)}
@@ -100,9 +127,9 @@ async def get_object(call: Call) -> Reply:
         if f"response-{name}" in call.request.query:
             headers[name] = _header_value(call.request.query[f"response-{name}"])
     headers["content-length"] = str(stop - start)
-    if part is not None:
-        headers["content-range"] = f"bytes {start}-{stop - 1}/{size}"
-    return Reply(200 if part is None else 206, headers, stream=None if file is None else file.pieces(start, stop))
+    if is_partial := part is not None and size > 0:
+        headers["content-range"] = f"bytes {start}-{stop - 1}/{size}" if start < stop else f"bytes */{size}"
+    return Reply(206 if is_partial else 200, headers, stream=None if file is None else file.pieces(start, stop))
 
 
 def _header_value(parameter: str) -> str:
@@ -186,7 +213,7 @@ async def _copy_object(call: Call, bucket: Bucket) -> Reply:
     made, source = await copy_source(call)
     if call.request.headers.get("x-amz-metadata-directive") == "REPLACE":
         checksums = {name: value for name, value in made.headers.items() if name.startswith(CHECKSUM)}
-        made = Record(made.etag, kept_headers(call) | checksums)
+        made = replace(made, headers=kept_headers(call) | checksums)
     elif _source_of(call) == (call.bucket_name, call.key):
         raise S3Error("InvalidRequest", "a copy of an object to itself must replace its metadata")
     if call.key.endswith(b"/") and (source is None or not source.size):
@@ -195,7 +222,7 @@ async def _copy_object(call: Call, bucket: Bucket) -> Reply:
         with await bucket.unnamed(call.key) as file:
             if source is not None:
                 await file.append_from(source, 0, source.size)
-            made = await bucket.publish(file, call.key, Record(made.etag, made.headers), bucket.condition(call.request.headers))
+            made = await bucket.publish(file, call.key, replace(made, upload=""), bucket.condition(call.request.headers))
     return document("CopyObjectResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{made.etag}"')])
 
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from starlette.types import Scope
 
+    from keelfs.base.buffers import Buffer
+
 KEY_MAX: Final = 1024
 _PARAMETERS_MAX: Final = 100
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
@@ -78,7 +80,7 @@ class Reply:
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
-    stream: AsyncIterator[bytes] | None = None
+    stream: AsyncIterator[Buffer] | None = None
 
 
 def elements(**values: object) -> str:

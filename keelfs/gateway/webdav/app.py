@@ -18,6 +18,7 @@ from keelfs.api.file_handle import PIECE_BYTES
 from keelfs.base.errors import FsError
 from keelfs.base.log import quiet_library
 from keelfs.gateway.serving import respond
+from keelfs.gateway.traffic import notes_of
 from keelfs.gateway.webdav.checks import is_utf8
 from keelfs.gateway.webdav.provider import Provider, status_of
 
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
     from keelfs.gateway.tree import Tree
 
 THREADS: Final = 32  # of one key; further requests wait
+_METHODS: Final = frozenset(
+    ("GET", "HEAD", "PUT", "DELETE", "OPTIONS", "PROPFIND", "PROPPATCH", "MKCOL", "COPY", "MOVE", "LOCK", "UNLOCK")
+)
 #: A browser that has logged in must not run a stored page with that login.
 _HEADERS: Final = [(b"content-security-policy", b"sandbox"), (b"x-content-type-options", b"nosniff")]
 
@@ -56,10 +60,14 @@ class WebDavGateway:
         self._tenants = tenants
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        notes = notes_of(scope)
+        if scope["method"] in _METHODS:
+            notes.operation = scope["method"].lower()
         tenant = self._tenant(dict(scope["headers"]).get(b"authorization", b""))
         if tenant is None:
             await respond(send, 401, [("www-authenticate", 'Basic realm="KeelFS", charset="UTF-8"')])
             return
+        notes.key = tenant.key.name
         path = unquote_to_bytes(scope["raw_path"])
         if b".." in path.split(b"/") or not path.startswith(b"/") or not is_utf8(path):
             await respond(send, 400, body=b"the path must be absolute, UTF-8, and without ..")

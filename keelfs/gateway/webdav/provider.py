@@ -16,6 +16,7 @@ from wsgidav.dav_error import DAVError
 from wsgidav.dav_provider import DAVCollection, DAVNonCollection, DAVProvider
 
 from keelfs.api.paths import is_directory
+from keelfs.base.buffers import Buffer, as_bytes
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import lacks_xattrs
@@ -25,7 +26,7 @@ from keelfs.gateway.webdav import changes, checks
 from keelfs.gateway.xml_limits import require_within_limits
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from keelfs.client.attr import Attr
     from keelfs.gateway.tree import File, Names, Tree
@@ -293,18 +294,18 @@ class _Reader:
 
     def read(self, size: int) -> bytes:
         size = 0 if is_gone(self._scope) else min(size, self._file.size - self._offset)
-        data = self._provider.run(self._read(size)) if size > 0 else b""
+        data = as_bytes(self._provider.run(self._read(size))) if size > 0 else b""
         self._offset += len(data)
         return data
 
-    async def _read(self, size: int) -> bytes:
+    async def _read(self, size: int) -> Sequence[Buffer]:
         """WsgiDAV would send its error page as a part of the file."""
         try:
             return await self._file.read_exactly(self._offset, size)
         except FsError as error:
             log.warning("a download was cut off", path=self._scope["path"], why=str(error))
             abort_connection(self._scope)
-            return b""
+            return ()
 
     def close(self) -> None:
         self._provider.loop.call_soon_threadsafe(self._file.close)

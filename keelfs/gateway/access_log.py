@@ -1,0 +1,129 @@
+"""The access log of a gateway: one line of JSON for each request (docs/reference/gateway.md).
+
+A thread writes the lines. If its disk is full or slow, lines are dropped and counted, and no request waits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import queue
+import re
+import threading
+import time
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from keelfs.gateway.traffic import Exchange
+
+STDOUT: Final = "-"
+WAITING_LINES_MAX: Final = 10_000
+_CLOSE_S: Final = 2.0
+_METHOD_MAX: Final = 16
+_PATH_MAX: Final = 3300  # a bucket and the longest key of S3, with each byte escaped
+#: A client that escapes the `?` of a presigned URL moves the signature into the path.
+_SIGNED: Final = re.compile(r"(signature|x-amz-credential|x-amz-security-token)(=|%(25)*3d).*", re.IGNORECASE | re.DOTALL)
+
+_log = get_logger(__name__)
+
+
+def line_of(exchange: Exchange, now_s: float) -> bytes:
+    """It has no query and no headers, where the secrets are. JSON escapes all that is not printable ASCII."""
+    scope, notes = exchange.scope, exchange.notes
+    path = scope["raw_path"][:_PATH_MAX].decode("latin-1")
+    fields = {
+        "time": datetime.fromtimestamp(now_s, UTC).isoformat(timespec="milliseconds"),
+        "client": (scope.get("client") or ("",))[0],
+        "key": notes.key,
+        "method": scope["method"][:_METHOD_MAX],
+        "operation": notes.operation,
+        "path": _SIGNED.sub(r"\1", path) if path.startswith("/") else "",  # a whole URL can have a password
+        "status": exchange.status,
+        "error": notes.error,
+        "complete": exchange.is_complete,
+        "received_bytes": exchange.received_bytes,
+        "sent_bytes": exchange.sent_bytes,
+        "seconds": round(exchange.seconds, 6),
+        "request_id": notes.request_id,
+    }
+    return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
+
+
+class AccessLog:
+    """Appends to the file with this path. After that has been renamed or removed, it starts a new one."""
+
+    def __init__(self, path: str, clock: Callable[[], float] = time.time) -> None:
+        """Raises ClientError."""
+        self._path = path
+        self._clock = clock
+        try:
+            self._fd = self._open()
+        except OSError as error:
+            why = f"cannot write the access log {path}: {error.strerror}; choose another --access-log"
+            raise ClientError(why, exit_code=ExitCode.USAGE) from error
+        self._lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # an empty one ends the thread
+        self._not_queued = self._not_written = 0  # each belongs to one thread
+        self._is_failing = self._is_in_line = False
+        self._thread = threading.Thread(target=self._work, name="access-log", daemon=True)
+        self._thread.start()
+
+    @property
+    def dropped_lines(self) -> int:
+        return self._not_queued + self._not_written
+
+    def add(self, exchange: Exchange) -> None:
+        """Never waits."""
+        if self._lines.qsize() < WAITING_LINES_MAX:
+            self._lines.put(line_of(exchange, self._clock()))
+        else:
+            self._not_queued += 1
+
+    def close(self) -> None:
+        """Wait a moment for the last lines."""
+        self._lines.put(b"")
+        self._thread.join(_CLOSE_S)
+
+    def _open(self) -> int:
+        return os.dup(1) if self._path == STDOUT else os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
+
+    def _work(self) -> None:
+        is_last = False
+        while not is_last:
+            lines = [self._lines.get(), *(self._lines.get() for _ in range(self._lines.qsize()))]
+            is_last = b"" in lines
+            self._write(b"".join(lines))
+        os.close(self._fd)
+
+    def _write(self, text: bytes) -> None:
+        try:
+            with contextlib.suppress(OSError):  # the old file is better than none
+                self._follow_rotation()
+            if self._is_in_line:  # a full disk has cut it off
+                os.write(self._fd, b"\n")
+                self._is_in_line = False
+            while text:
+                count = os.write(self._fd, text)
+                self._is_in_line, text = not text.endswith(b"\n", 0, count), text[count:]
+            self._is_failing = False
+        except OSError as error:
+            self._not_written += text.count(b"\n")
+            if not self._is_failing:
+                _log.warning("the access log loses lines", path=self._path, why=error.strerror)
+            self._is_failing = True
+
+    def _follow_rotation(self) -> None:
+        if self._path == STDOUT:
+            return
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(os.stat(self._path), os.fstat(self._fd)):
+                return
+        old, self._fd, self._is_in_line = self._fd, self._open(), False
+        os.close(old)

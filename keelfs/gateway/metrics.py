@@ -1,0 +1,59 @@
+"""The metrics of a gateway. docs/reference/metrics.md lists them. No label has a value that a client chooses."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.process import BUILD, PROCESS
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from keelfs.gateway.running import Gateway
+
+_ROWS: Final[tuple[Metric[Gateway], ...]] = (
+    BUILD,
+    Metric(
+        "keelfs_gateway_requests_total",
+        "counter",
+        "Requests that have ended.",
+        lambda it: it.traffic.requests,
+        ("operation", "status"),
+    ),
+    Metric(
+        "keelfs_gateway_request_duration_seconds",
+        "histogram",
+        "Time from the headers of a request to the end of its answer.",
+        lambda it: it.traffic.durations,
+        ("operation",),
+    ),
+    Metric("keelfs_gateway_active_requests", "gauge", "Requests that are under way.", lambda it: it.traffic.active),
+    Metric(
+        "keelfs_gateway_incomplete_answers_total",
+        "counter",
+        "Answers that were cut off, by the client or after an error.",
+        lambda it: it.traffic.incomplete,
+    ),
+    Metric(
+        "keelfs_gateway_received_bytes_total",
+        "counter",
+        "Bytes in the bodies of requests.",
+        lambda it: it.traffic.received_bytes,
+    ),
+    Metric("keelfs_gateway_sent_bytes_total", "counter", "Bytes in the bodies of answers.", lambda it: it.traffic.sent_bytes),
+    Metric("keelfs_gateway_keys", "gauge", "Access keys.", lambda it: len(it.tenants.all())),
+    Metric(
+        "keelfs_gateway_connected_keys",
+        "gauge",
+        "Access keys that are connected to the leader. A new key connects at its first request.",
+        lambda it: sum(one.is_connected for one in it.tenants.all()),
+    ),
+    Metric(
+        "keelfs_gateway_access_log_dropped_lines_total",
+        "counter",
+        "Lines that the access log has lost to a full or slow disk.",
+        lambda it: None if it.log is None else it.log.dropped_lines,
+    ),
+)
+GATEWAY: Final[Sequence[Group[Gateway, Any]]] = (Group(lambda gateway: gateway, _ROWS), PROCESS)

@@ -1,0 +1,110 @@
+"""Observes the requests of a gateway, for its metrics and its access log."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from keelfs.gateway.serving import HEALTH, is_gone
+from keelfs.protos.latency import Durations
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+_NOTES: Final = "notes"
+
+
+@dataclass(slots=True)
+class Notes:
+    """What a protocol finds out about a request."""
+
+    operation: str = "other"  # becomes a label, so it is one of a few fixed names
+    key: str = ""  # only after the client has proved that it has the secret: a wrong name can be a mistyped secret
+    request_id: str = ""
+    error: str = ""  # S3's code
+
+
+@dataclass(slots=True)
+class Exchange:
+    """One request and its answer. Bytes are those of the bodies."""
+
+    scope: Scope
+    notes: Notes
+    status: int = 0  # 0: the answer has not begun
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    is_complete: bool = False  # the connection has taken all of the answer
+    seconds: float = 0.0
+
+
+def notes_of(scope: Scope) -> Notes:
+    notes: Notes = scope.setdefault(_NOTES, Notes())
+    return notes
+
+
+def _body_length(scope: Scope, start: Message) -> int | None:
+    if scope["method"] == "HEAD" or start["status"] in (204, 304):
+        return 0
+    return next((int(value) for name, value in start["headers"] if name == b"content-length"), None)
+
+
+class Traffic:
+    """Counts requests, and gives each to `ended`. For the event loop."""
+
+    def __init__(self, ended: Callable[[Exchange], None] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+        self._ended = ended
+        self._clock = clock
+        self.requests: Counter[tuple[str, str]] = Counter()  # by operation and status
+        self.durations: defaultdict[str, Durations] = defaultdict(Durations)  # by operation
+        self.active = self.incomplete = self.received_bytes = self.sent_bytes = 0
+
+    def observing(self, app: ASGIApp) -> ASGIApp:
+        async def observed(scope: Scope, receive: Receive, send: Send) -> None:
+            exchange, began_s = Exchange(scope, notes_of(scope)), self._clock()
+            length: int | None = None
+            if scope["path"] == HEALTH:
+                exchange.notes.operation = "health"
+
+            async def receive_counting() -> Message:
+                message = await receive()
+                count = len(message.get("body", b""))
+                exchange.received_bytes += count
+                self.received_bytes += count
+                return message
+
+            async def send_counting(message: Message) -> None:
+                nonlocal length
+                if "status" in message:
+                    exchange.status, length = message["status"], _body_length(scope, message)
+                if not is_gone(scope):
+                    count = 0 if length == 0 else len(message.get("body", b""))
+                    exchange.sent_bytes += count
+                    self.sent_bytes += count
+                    # A client that has all the bytes may leave before the last, empty message.
+                    is_last = "status" not in message and not message.get("more_body")
+                    exchange.is_complete = is_last if length is None else exchange.sent_bytes == length
+                await send(message)
+
+            self.active += 1
+            try:
+                await app(scope, receive_counting, send_counting)
+            except Exception:
+                exchange.status = exchange.status or 500  # as uvicorn answers
+                raise
+            finally:
+                exchange.seconds = self._clock() - began_s
+                self._end(exchange)
+
+        return observed
+
+    def _end(self, exchange: Exchange) -> None:
+        self.active -= 1
+        self.incomplete += not exchange.is_complete
+        self.requests[exchange.notes.operation, str(exchange.status)] += 1
+        self.durations[exchange.notes.operation].observe(exchange.seconds)
+        if self._ended is not None:
+            self._ended(exchange)
