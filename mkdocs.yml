@@ -89,6 +89,7 @@ nav:
           - concepts/encryption.md
       - Speed:
           - concepts/data-path.md
+          - concepts/disk-cache.md
           - concepts/cache-groups.md
           - concepts/passthrough.md
       - Platforms:

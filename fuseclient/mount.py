@@ -18,6 +18,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -37,6 +38,7 @@ from keelfs.client.assembly import (
     start_background,
     start_data_path,
 )
+from keelfs.client.blocks.block_cache import unless_it_hangs
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
@@ -118,6 +120,10 @@ class MountConfig(ClientConfig):
         """Whether this process calls mount(2). Otherwise the mount exists, and accessing it would wait for this process."""
         return self.worker is None or self.worker.mounts
 
+    @property
+    def cache_owner(self) -> str:
+        return str(self.mountpoint)
+
     def under(self, terms: Terms) -> MountConfig:
         """With the options that a grant implies."""
         squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
@@ -185,7 +191,7 @@ async def _serve_parts(
     config = config.under(meta.terms)
     options = config.mount_options()
     if config.mounts:
-        _require_outside(config, meta.settings)
+        await _require_outside(config, meta.settings)
     parts = await start_data_path(
         config,
         meta,
@@ -272,22 +278,27 @@ def _warn_of_new_terms(meta: MetaClient) -> None:
     meta.events.attached.subscribe(warn)
 
 
-def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
+async def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
     """Refuse a mountpoint that would hide the volume's store or the cache: the mount would wait for itself forever."""
     stores = [url for url in (settings.store_url, settings.mirror_store, settings.previous_store) if url and is_local(url)]
     needed = [(unquote(urlsplit(url).path), "the volume's data") for url in stores]
     if config.has_cache(settings):
-        needed.append((os.fspath(config.cache_dir), "the block cache"))
+        needed += [(os.fspath(one), "the block cache") for one in config.cache.directories]
     if config.passthrough_bytes:
-        needed.append((os.fspath(config.cache_dir), "the passthrough copies"))
-    mountpoint = os.path.realpath(config.mountpoint)
-    for path, what in needed:
-        if os.path.commonpath((mountpoint, os.path.realpath(path))) == mountpoint:
+        needed.append((os.fspath(config.cache.directories[0]), "the passthrough copies"))
+    paths = (os.fspath(config.mountpoint), *(path for path, _ in needed))
+    mountpoint, *resolved = await asyncio.gather(*map(_resolved, paths))
+    for (path, what), real in zip(needed, resolved, strict=True):
+        if Path(real).is_relative_to(mountpoint):
             raise ClientError(
                 f"cannot mount on {config.mountpoint}: the mount would hide {path}, which holds {what}. Choose another "
                 "directory",
                 exit_code=ExitCode.USAGE,
             )
+
+
+async def _resolved(path: str) -> str:
+    return await unless_it_hangs(partial(os.path.realpath, path)) or path
 
 
 def _file_system(
@@ -351,9 +362,9 @@ def _passthrough(
         return contextlib.nullcontext()
     # A file that was read is copied only if its blocks can still be here. Otherwise the store would send them twice.
     is_near = is_local(meta.settings.mirror_store or meta.settings.store_url)
-    read_bytes = config.passthrough_bytes if is_near else config.cache_bytes
-    limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted)
-    return passing_through(files, driver, MetaSliceService(meta), limits, config.cache_dir, config.worker)
+    read_bytes = config.passthrough_bytes if is_near else config.cache.limit_bytes
+    limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted, config.cache.free_share)
+    return passing_through(files, driver, MetaSliceService(meta), limits, config.cache.directories[0], config.worker)
 
 
 async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None:

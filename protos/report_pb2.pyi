@@ -200,6 +200,9 @@ class MountReport(_message.Message):
     RSS_BYTES_FIELD_NUMBER: _builtins.int
     CPU_S_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
+    CACHE_BYTES_FIELD_NUMBER: _builtins.int
+    CACHE_DISKS_OUT_FIELD_NUMBER: _builtins.int
+    CACHE_DISKS_FULL_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     host: _builtins.str
     mountpoint: _builtins.str
@@ -232,6 +235,12 @@ class MountReport(_message.Message):
     """a counter"""
     connected: _builtins.bool
     """to the metadata service"""
+    cache_bytes: _builtins.int
+    """in the directories of the block cache, of all their users"""
+    cache_disks_out: _builtins.int
+    """that hang or fail"""
+    cache_disks_full: _builtins.int
+    """that others have filled, so that the cache keeps nothing new there"""
     @_builtins.property
     def operations(self) -> _containers.MessageMap[_builtins.str, Global___Latency]:
         """requests of the kernel, by the names of latency.MOUNT_OPERATIONS"""
@@ -286,10 +295,13 @@ class MountReport(_message.Message):
         rss_bytes: _builtins.int = ...,
         cpu_s: _builtins.float = ...,
         connected: _builtins.bool = ...,
+        cache_bytes: _builtins.int = ...,
+        cache_disks_out: _builtins.int = ...,
+        cache_disks_full: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,6 +37,8 @@ gc.set_threshold(20_000, 10, 10)
 
 # The default for new volumes, however a test creates them.
 os.environ["KEELFS_DEFAULT_DURABILITY"] = DURABILITY
+# What the caches keep must not depend on how full this machine's disk is.
+os.environ["KEELFS_CACHE_FREE"] = "0"
 
 # An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
 settings.register_profile("patient", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])

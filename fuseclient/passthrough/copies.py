@@ -47,13 +47,13 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CopyLimits:
-    """`read_bytes`: the largest file that gets a copy by being read. `reserve_bytes` stay free on the disk. `is_plain` says
+    """`read_bytes`: the largest file that gets a copy by being read. `free_share` of the disk stays free. `is_plain` says
     whether the volume's data may be on the disk unencrypted."""
 
     total_bytes: int
     read_bytes: int
     is_plain: Callable[[], bool]
-    reserve_bytes: int = 1 << 30
+    free_share: float = 0.0
 
 
 class Copies:
@@ -223,7 +223,7 @@ class Copies:
         """Evict copies until `size` more bytes and `count` more copies fit, or none if that would not be enough."""
         sizes = {ino: copy.local.size for ino, copy in self.table.items()}
         promised = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
-        free = self._directory.free_bytes() - self._limits.reserve_bytes
+        free = self._directory.room_bytes(self._limits.free_share)
         short = size + promised - min(self._limits.total_bytes - sum(sizes.values()), free)
         excess = len(self.table) + count - self._count_max
         victims = []
@@ -284,13 +284,17 @@ class Copies:
     def _is_unmapped(self, copy: Copy) -> bool:
         return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)
 
+    def _tend_directory(self) -> None:
+        """Blocks."""
+        with contextlib.suppress(OSError):
+            self._directory.renew()
+            self._directory.sweep(time.time())
+
     async def _run(self) -> None:
         ticks = 0
         while True:
             if not ticks % _SWEEP_TICKS:
-                with contextlib.suppress(OSError):
-                    self._directory.renew()
-                self._parts.in_thread(partial(self._directory.sweep, time.time()))
+                self._parts.in_thread(self._tend_directory)
             await asyncio.sleep(_TICK_S)
             ticks += 1
             for copy in list(self.in_use.values()):

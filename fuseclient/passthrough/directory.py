@@ -11,8 +11,11 @@ import fcntl
 import os
 import secrets
 import shutil
+import threading
 from pathlib import Path
 from typing import Final
+
+from keelfs.client.blocks.disk.space import shortage
 
 ABANDONED_S: Final = 600.0
 _NAME_BYTES: Final = 12
@@ -26,22 +29,23 @@ class CopyDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock = contextlib.ExitStack()
+        self._renewing = threading.Lock()
 
     def renew(self) -> None:
         """Create the directory if it is missing, and show that the mount lives. Raises OSError."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
         os.utime(self.path)
-        self._lock.close()
-        fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        self._lock.callback(os.close, fd)
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        with self._renewing:
+            self._lock.close()
+            fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            self._lock.callback(os.close, fd)
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
-    def free_bytes(self) -> int:
-        """Raises OSError."""
+    def room_bytes(self, free_share: float) -> int:
+        """How much may be written, if this share of the disk is to stay free. Raises OSError."""
         if not self.path.exists():  # somebody has emptied the cache directory
             self.renew()
-        info = os.statvfs(self.path)
-        return info.f_bavail * info.f_frsize
+        return -shortage(self.path, free_share).size
 
     def sweep(self, now_s: float) -> None:
         """Remove the directories of dead mounts. Blocks. `now_s`: since the epoch."""

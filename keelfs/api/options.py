@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal, TypedDict, cast
 
 from keelfs.api.errors import OsErrors
 from keelfs.base.quantity import parse_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
+from keelfs.client.blocks.cache_settings import SEPARATOR
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
@@ -28,8 +30,9 @@ class Options(TypedDict, total=False):
     are seconds or text such as "5m". None counts as left out."""
 
     read_only: bool
-    cache_dir: str | os.PathLike[str]
+    cache_dir: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
     cache_size: int | str
+    cache_free: str
     cache_group: str  # read through this group, with weight 0
     group_encryption: bool  # False is --no-group-encryption
     buffer_size: int | str
@@ -70,13 +73,13 @@ def config_of(url: str, options: Options) -> Config:
             raise ValueError(f"consistency {site.consistency!r} is not one of {', '.join(CONSISTENCY)}")
         if site.squash not in WHO:
             raise ValueError(f"the setting squash {site.squash!r} is not one of {', '.join(WHO)}")
-        cache_dir = site.cache_directory().absolute()
-        cache_bytes = parse_size(site.cache_size, ValueError) if site.cache_dir or _is_writable(cache_dir) else 0
+        cache = site.cache(parse_size(site.cache_size, ValueError))
+        if not site.cache_dir and not _is_writable(cache.directories[0]):
+            cache = replace(cache, limit_bytes=0)
         return Config(
             url=parsed,
-            cache_dir=cache_dir,
-            cache_bytes=cache_bytes,
-            group=_group(options, cache_bytes),
+            cache=cache,
+            group=_group(options, cache.limit_bytes),
             buffer_bytes=parse_size(site.buffer_size, ValueError),
             store=site.store_limits(),
             prefetch=options.get("prefetch", True),
@@ -98,6 +101,8 @@ def _settings(options: Options) -> Settings:
 
 
 def _text(value: object) -> str:
+    if isinstance(value, list | tuple):
+        return SEPARATOR.join(map(_text, value))
     return os.fspath(value) if isinstance(value, os.PathLike) else str(value)
 
 

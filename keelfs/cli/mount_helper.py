@@ -28,7 +28,7 @@ CREDENTIALS: Final = "credentials"
 #: Options of `keelfs mount` with a value, in fstab's spelling.
 SETTINGS: Final = frozenset(
     (
-        *("cache_dir", "cache_size", "buffer_size", "attr_cache", "entry_cache"),
+        *("cache_dir", "cache_size", "cache_free", "buffer_size", "attr_cache", "entry_cache"),
         *("store_timeout", "upload_limit", "download_limit"),
         *("consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,7 +22,8 @@ from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import cancel_all
-from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache, unless_it_hangs
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.data_path import StoreDataPath
@@ -33,7 +35,7 @@ from keelfs.client.data.writer import WriteLog
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.group.settings import GroupSettings
+from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
@@ -66,8 +68,7 @@ class ClientConfig:
     """The options that a mount and the Python API share."""
 
     url: VolumeUrl
-    cache_dir: Path
-    cache_bytes: int = 10 << 30  # 0 = no cache on disk
+    cache: CacheSettings
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
     store: StoreLimits = field(default_factory=StoreLimits)
@@ -77,9 +78,16 @@ class ClientConfig:
     access: Access = field(default_factory=Access)
     keys: KeySource | None = None  # of an encrypted volume
 
+    @property
+    def cache_owner(self) -> str:
+        """Under this name, a client may lower the limit that it has given a cache directory before. Programs have none."""
+        return ""
+
     def has_cache(self, settings: VolumeSettings) -> bool:
         """A file:// store is cached only for a group: it is on a disk already."""
-        return bool(self.cache_bytes) and (self.group is not None or not is_local(settings.mirror_store or settings.store_url))
+        return bool(self.cache.limit_bytes) and (
+            self.group is not None or not is_local(settings.mirror_store or settings.store_url)
+        )
 
 
 class DataParts(NamedTuple):
@@ -161,7 +169,7 @@ async def start_background(
     """Start to prefetch, to watch who owns the store, and to delete the objects that are no longer needed. `wrapper`: what
     callers use in place of `files`."""
     await files.attributes.learn_root()
-    attributes, wants_cache = (wrapper or files).attributes, bool(config.cache_bytes)
+    attributes, wants_cache = (wrapper or files).attributes, bool(config.cache.limit_bytes)
     await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
     if not read_only:
         stack.push_async_callback(cancel_all, [asyncio.create_task(watch_owner(meta, parts.store, config.url.volume))])
@@ -249,10 +257,7 @@ async def _data_path(
         )
     except ValueError as error:
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=ExitCode.USAGE) from error
-    cache = None
-    if config.has_cache(meta.settings):
-        cache = open_cache(config.cache_dir, config.cache_bytes, meta)
-        stack.callback(cache.close)
+    cache = await open_cache(config.cache, meta, stack, config.cache_owner) if config.has_cache(meta.settings) else None
     group = await _join_group(config, meta, store, settings, cache, stack, place, is_proven)
     data = StoreDataPath(
         store,
@@ -282,9 +287,8 @@ async def _join_group(
     if config.group is None:
         return None
     from keelfs.client.group.cache_group import CacheGroup  # here: most mounts need none of its imports
-    from keelfs.client.group.settings import seed_of
 
-    seed = seed_of(config.cache_dir, place)
+    seed = await group_seed(config.cache, place)
     group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
     stack.push_async_callback(group.close)
     group.peers.connect_ahead()
@@ -295,13 +299,17 @@ async def _join_group(
     return group
 
 
-def open_cache(directory: Path, limit_bytes: int, meta: MetaClient) -> BlockCache:
-    """Raises ClientError."""
-    identity = cache_identity(meta.settings, meta.attachment.volume_id)
-    try:
-        return BlockCache(directory, identity, limit_bytes)
-    except OSError as error:
-        raise ClientError(f"cannot use the cache directory {directory}: {error.strerror}") from error
+async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextlib.AsyncExitStack, owner: str) -> BlockCache:
+    """`owner`: see ClientConfig.cache_owner."""
+    cache = BlockCache(settings, cache_identity(meta.settings, meta.attachment.volume_id), owner)
+    stack.callback(cache.close)
+    await cache.start()
+    return cache
+
+
+async def group_seed(settings: CacheSettings, place: str) -> int:
+    """See `seed_of`. If the disk hangs, any number will do."""
+    return await unless_it_hangs(lambda: seed_of(settings.directories[0], place)) or secrets.randbits(64)
 
 
 def cache_identity(settings: VolumeSettings, volume_id: int) -> str:

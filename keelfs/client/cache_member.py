@@ -9,14 +9,14 @@ import signal
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
-from keelfs.client.assembly import open_cache, open_store
+from keelfs.client.assembly import group_seed, open_cache, open_store
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.group.cache_group import CacheGroup
-from keelfs.client.group.settings import GroupSettings, seed_of
+from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import Access
@@ -31,8 +31,7 @@ class CacheConfig:
 
     url: VolumeUrl
     group: GroupSettings
-    cache_dir: Path
-    cache_bytes: int
+    cache: CacheSettings
     access: Access
     store: StoreLimits = field(default_factory=StoreLimits)
 
@@ -63,10 +62,9 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     store = await open_store(meta, prefix, None)
     stack.callback(store.close)
     meta.events.attached.subscribe(lambda attachment: store.follow(attachment.settings))
-    cache = open_cache(config.cache_dir, config.cache_bytes, meta)
-    stack.callback(cache.close)
+    cache = await open_cache(config.cache, meta, stack, f"member of {config.group.name}")
     data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid, store=config.store)
-    group = CacheGroup(config.group, seed_of(config.cache_dir, ""), meta, store, data, cache, store.urls)
+    group = CacheGroup(config.group, await group_seed(config.cache, ""), meta, store, data, cache, store.urls)
     stack.push_async_callback(group.close)
     await group.start()
     if group.membership.refusal:

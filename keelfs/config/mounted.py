@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
+    from keelfs.client.blocks.cache_settings import CacheSettings
     from keelfs.client.session.tls import Access
 
 
@@ -66,7 +67,7 @@ class MountRecord:
         self._path = runtime_dir() / f"{_name(mountpoint)}.json"
         self._mountpoint = mountpoint
 
-    def write(self, url: str, access: Access, cache_dir: Path | None = None, state_dir: Path | None = None) -> None:
+    def write(self, url: str, access: Access, cache: CacheSettings | None = None, state_dir: Path | None = None) -> None:
         """Record that this process serves the mountpoint."""
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
         files["token_file"] = access.token.path if access.token is not None else None
@@ -74,21 +75,25 @@ class MountRecord:
         with contextlib.suppress(OSError):  # a hint only
             pid = os.getpid()
             record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
-            directories = {"cache_dir": cache_dir, "state_dir": state_dir}
-            paths = {name: os.path.abspath(path) for name, path in directories.items() if path is not None}
-            self._path.write_text(json.dumps(record | {"credentials": credentials} | paths))
+            if cache is not None:
+                record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
+            if state_dir is not None:
+                record["state_dir"] = os.path.abspath(state_dir)
+            self._path.write_text(json.dumps(record | {"credentials": credentials}))
 
-    def cache_dir(self) -> Path | None:
-        """The directory of the mount's block cache, which need not exist."""
-        return self._directory("cache_dir")
+    def cache_dirs(self) -> dict[Path, float]:
+        """The directories of the mount's block cache, which need not exist, each with the share of its disk that stays free."""
+        try:
+            found = json.loads(self._path.read_text())
+            names = found.get("cache_dirs") or [found["cache_dir"]]  # the second is of version 0.2
+            return dict.fromkeys(map(Path, names), float(found.get("cache_free", 0)))
+        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+            return {}
 
     def state_dir(self) -> Path | None:
         """The state directory of a mount that has a holder."""
-        return self._directory("state_dir")
-
-    def _directory(self, name: str) -> Path | None:
         try:
-            return Path(json.loads(self._path.read_text())[name])
+            return Path(json.loads(self._path.read_text())["state_dir"])
         except (OSError, ValueError, KeyError, TypeError):
             return None
 

@@ -17,6 +17,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories, parse_free_share
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource, token_in
 from keelfs.config import own_certificates
@@ -57,6 +58,7 @@ class Settings(BaseSettings):
     max_sessions: str = "16384"
     cache_dir: str = ""  # empty: /var/cache/keelfs for root, ~/.cache/keelfs for others
     cache_size: str = "10GiB"
+    cache_free: str = "17%"  # the kubelet evicts pods below 15%
     buffer_size: str = "300MiB"
     store_timeout: str = "10m"
     upload_limit: str = "0"  # bytes a second
@@ -80,10 +82,13 @@ class Settings(BaseSettings):
     log_level: str = "info"
     log_format: str = "console"
 
-    def cache_directory(self) -> Path:
+    def cache(self, limit_bytes: int) -> CacheSettings:
+        """With `limit_bytes` for `cache_size`, which each caller parses with its own kind of error. Raises ClientError."""
         if self.cache_dir:
-            return Path(self.cache_dir)
-        return Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs"
+            directories = parse_directories(self.cache_dir)
+        else:
+            directories = (Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs",)
+        return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free))
 
     def store_limits(self) -> StoreLimits:
         """Raises ClientError."""

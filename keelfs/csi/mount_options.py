@@ -25,6 +25,7 @@ _SETTINGS: Final = {
     "passthrough": (r"0|\d{1,6}([MGT]i?B?)", "a size such as 200GiB"),
     **dict.fromkeys(("attr_cache", "entry_cache", "group_timeout", "store_timeout"), _DURATION),
     **dict.fromkeys(("upload_limit", "download_limit"), (r"0|\d{1,6}([KMG]i?B?)", "bytes a second, such as 100MiB")),
+    "cache_free": (r"1[6-9]%|[2-9]\d%", "a share of 16% to 99%"),  # less would let the kubelet evict other pods
     "cache_group": (NAME.pattern, "a name of letters, digits, '.', '_' and '-'"),  # the grant confines the group
     "group_weight": (r"\d{1,6}", "a number"),
     "consistency": ("local|session|strong", "local, session or strong"),

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from keelfs.metrics.metric import Reading
 
 _WRAP: Final = 1 << 64  # sums of lies may exceed a field; Prometheus then sees a reset
-_GAUGES: Final = ("dirty_bytes", "journal_changes", "requests_waiting")
+_GAUGES: Final = ("dirty_bytes", "journal_changes", "requests_waiting", "cache_bytes", "cache_disks_out", "cache_disks_full")
 
 
 def _from_zero(counters: Mapping[str, int], names: Iterable[str]) -> dict[str, int]:
@@ -79,6 +79,13 @@ _ROWS: Final[tuple[Metric[MountReport], ...]] = (
         lambda it: _from_zero(it.cache_misses, CACHES),
         ("cache",),
     ),
+    Metric(
+        "cache_bytes", "gauge", "Size of the disk cache. Mounts that share one each count all of it.", lambda it: it.cache_bytes
+    ),
+    Metric(
+        "cache_disks_out", "gauge", "Cache disks that are taken out because they hang or fail.", lambda it: it.cache_disks_out
+    ),
+    Metric("cache_disks_full", "gauge", "Cache disks that are too full to cache anything.", lambda it: it.cache_disks_full),
     Metric("errors_total", "counter", "Requests that were answered with EIO.", lambda it: it.errors),
     Metric("set_aside_files_total", "counter", "Files that were set aside.", lambda it: it.set_aside_files),
     Metric("read_bytes_total", "counter", "Bytes read, except from the kernel's page cache.", lambda it: it.read_bytes),

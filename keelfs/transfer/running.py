@@ -62,8 +62,7 @@ def _config(options: TransferOptions) -> Config:
     site = settings_for(options.path)
     return Config(
         url=replace(url, subdir=path),
-        cache_dir=site.cache_directory(),
-        cache_bytes=0,
+        cache=site.cache(0),
         store=site.store_limits(),
         prefetch=False,
         access=site.access(url.addresses),

@@ -62,6 +62,9 @@ class Moment(NamedTuple):
     longest_wait_ms: int = 0
     longest_store_wait_ms: int = 0
     rss_bytes: int = 0
+    cache_bytes: int = 0
+    cache_disks_out: int = 0
+    cache_disks_full: int = 0
 
 
 class Sums(NamedTuple):

@@ -102,6 +102,20 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         "Read the reason in the mount's log; `keelfs fsck` finds missing or damaged data.",
     ),
     HintRule(
+        "cache-disk-out",
+        lambda it: it.moment.cache_disks_out,
+        1,
+        "has taken out {value:.0f} of its cache disks",
+        "Read the reason in the mount's log, and check the disk; the mount uses it again as soon as it works.",
+    ),
+    HintRule(
+        "cache-disk-full",
+        lambda it: it.moment.cache_disks_full,
+        1,
+        "cannot cache on {value:.0f} of its cache disks, for lack of free space",
+        "Free space or inodes on the disk, or mount with a lower --cache-free or another --cache-dir.",
+    ),
+    HintRule(
         "store-slow",
         _store_wait_s,
         0.2,
@@ -188,7 +202,7 @@ LEADER_RULES: Final[tuple[HintRule[Leader], ...]] = (
 CAUSES: Final = (
     *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
     *("request-stuck", "mount-silent", "quota-nearly-full", "contended-directory", "recall-slow", "mount-cpu-bound"),
-    *("sessions-nearly-full", "other-version", "statistics-off"),
+    *("cache-disk-out", "cache-disk-full", "sessions-nearly-full", "other-version", "statistics-off"),
 )
 
 

@@ -198,6 +198,8 @@ TROUBLES = {
     "request-stuck": {"moment": Moment(longest_wait_ms=11_000)},
     "recall-slow": {"now_s": 20},
     "mount-cpu-bound": {"recent": HEALTHY._replace(cpu_s=19)},
+    "cache-disk-out": {"moment": Moment(cache_disks_out=1)},
+    "cache-disk-full": {"moment": Moment(cache_disks_full=1)},
     "other-version": {"moment": Moment(version="{0.1}")},
     "log-disk-slow": {"load": Load(20, 5, 100, 10)},
     "leader-cpu-bound": {"load": Load(20, 19, 100, 0.1)},

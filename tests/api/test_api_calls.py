@@ -352,7 +352,7 @@ def test_a_wrong_number_is_refused_before_it_changes_anything(volume: keelfs.Vol
 def test_an_option_that_is_none_is_left_out_and_a_switch_must_be_a_bool(url: str) -> None:
     nothing: Any = dict.fromkeys(Options.__annotations__)
     config = config_of(url, nothing)
-    assert (config.access.insecure, config.cache_dir) == (False, config_of(url, {}).cache_dir)
+    assert (config.access.insecure, config.cache) == (False, config_of(url, {}).cache)
     for wrong in list[Any]((0, "false")):
         with pytest.raises(ValueError, match="True or False"):
             config_of(url, {"insecure": wrong})

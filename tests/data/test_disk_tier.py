@@ -11,6 +11,7 @@ from local_slices import INO, LocalSlices
 
 from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
@@ -33,7 +34,7 @@ class Disk:
         self.directory = directory
         self.store, self.service = MemoryStore(), LocalSlices()
         self.settings = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
-        self.cache = BlockCache(directory, "x", 1 << 30, reserve_bytes=0)
+        self.cache = BlockCache(CacheSettings((directory,), 1 << 30), "x")
 
     async def write(self, data: bytes, codec: Codec | None = None) -> None:
         self.settings = dataclasses.replace(self.settings, codec=codec or Codec())

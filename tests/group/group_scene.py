@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.client.blocks.block_cache import UNVERIFIED
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.cache_member import CacheConfig, join
 from keelfs.client.group.answers import Answers
@@ -63,7 +64,12 @@ class Scene:
         url = VolumeUrl.parse(f"keel://{at or self.served.listen}/vol/{path}")
         access = Access(files.context() if identity else None)
         member = await join(
-            CacheConfig(url, replace(PATIENT, weight=weight, is_encrypted=is_encrypted), self.home / name, 1 << 30, access),
+            CacheConfig(
+                url,
+                replace(PATIENT, weight=weight, is_encrypted=is_encrypted),
+                CacheSettings((self.home / name,), 1 << 30),
+                access,
+            ),
             stack,
         )
         self.members[name] = member

@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli import main
 from keelfs.cli.commands import info, quota, status
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import footprint
 from keelfs.fuseclient.mount import MountConfig
@@ -95,7 +96,9 @@ def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize(("options", "sync"), [(("async",), False), (("sync", "async"), False), (("async", "sync"), True)])
 def test_async_is_a_mount_option(options: tuple[str, ...], sync: bool) -> None:
-    config = MountConfig(url=VolumeUrl.parse("keel://host/vol"), mountpoint=Path(), cache_dir=Path(), options=options)
+    config = MountConfig(
+        url=VolumeUrl.parse("keel://host/vol"), mountpoint=Path(), cache=CacheSettings((Path(),), 0), options=options
+    )
     assert config.mount_options().sync == sync
 
 

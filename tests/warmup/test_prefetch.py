@@ -10,13 +10,15 @@ import random
 import zipfile
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 import safetensors.numpy
 
 from keelfs.base.errors import FsError
-from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
@@ -43,14 +45,14 @@ MODEL = safetensors.numpy.save({"weights": np.zeros(12 * BLOCK, np.uint8)})
 
 
 class Mount:
-    def __init__(self, world: World, limit: int, reserve: int, root: int) -> None:
+    def __init__(self, world: World, limit: int, free: float, root: int) -> None:
         self.service, clock = world.service, ManualClock()
-        self.cache = BlockCache(world.directory, "id", limit, reserve_bytes=reserve)
+        self.cache = BlockCache(CacheSettings(world.directories, limit, free), "id")
         self.data = StoreDataPath(world.store, self.service, SETTINGS, cache=self.cache, clock=clock)
         source = self.data.for_warming()[1]
         blocks, self.loader = Blocks(self.service, source, SETTINGS), DiskLoader(self.cache, source, SETTINGS, clock)
         self.warmer = DiskWarmer(blocks, self.loader, root)
-        self.data.observer = self.learning = Learning(self.service.meta, blocks, self.loader, self.cache, SETTINGS, clock)
+        self.data.observer = self.learning = Learning(self.service.meta, blocks, self.loader, SETTINGS, clock)
 
     def open(self, ino: int = INO) -> StoredFile:
         return self.data.file(self.service.attr(ino))
@@ -77,11 +79,12 @@ class Mount:
 class World:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.directories: tuple[Path, ...] = (directory,)
         self.store, self.service = MemoryStore(), LocalSlices()
         self.mounts: list[Mount] = []
 
-    def mount(self, limit: int = 100 * BLOCK, reserve: int = 0, root: int = ROOT) -> Mount:
-        self.mounts.append(Mount(self, limit, reserve, root))
+    def mount(self, limit: int = 100 * BLOCK, free: float = 0, root: int = ROOT) -> Mount:
+        self.mounts.append(Mount(self, limit, free, root))
         return self.mounts[-1]
 
     async def write(self, contents: dict[int, bytes]) -> None:
@@ -145,14 +148,37 @@ async def test_the_pins_of_removed_and_overwritten_data_give_way(world: World) -
 async def test_a_warm_up_says_why_it_fails(world: World, code: int) -> None:
     await world.write({INO: bytes(BLOCK)})
     if code == requests.STORE_AWAY:
-        world.store.fail_gets = [ObjectStoreError("away", transient=True)] * 100
+        world.store.fail_gets = [ObjectStoreError("away", transient=True)] * 10_000
     elif code == errno.EIO:
         world.store.objects = {key: b"x" + data[1:] for key, data in world.store.objects.items()}
-    mount = world.mount(reserve=1 << 62 if code == requests.NO_ROOM else 0)
+    mount = world.mount(free=1 if code == requests.NO_ROOM else 0)
     with pytest.raises(FsError) as caught:
         await mount.warmer.act(Action.FETCH, INO, 0)
     assert caught.value.errno == code
     assert await mount.cached() == 0
+
+
+async def test_pins_are_spread_over_the_disks(world: World) -> None:
+    world.directories = (world.directory / "one", world.directory / "two")
+    await world.write({INO: bytes(8 * BLOCK)})
+    warmer = world.mount().warmer
+    answer = await warmer.act(Action.PIN, INO, 0)
+    assert answer.pinned == answer.cached == 8 * BLOCK
+    for top in world.directories:
+        assert {path.name for path in top.glob("pins/*/*/*/*/*/*")} == {path.name for path in top.glob("blocks/*/*/*/*/*/*")}
+    assert (await warmer.act(Action.EVICT, INO, 0)).changed == 8 * BLOCK
+
+
+@pytest.mark.parametrize("action", [Action.FETCH, Action.PIN, Action.EVICT])
+async def test_a_warm_up_says_that_the_disk_is_out(world: World, monkeypatch: pytest.MonkeyPatch, action: Action) -> None:
+    await world.write({INO: bytes(BLOCK)})
+    monkeypatch.setattr(CacheDisk, "prepare", mock.Mock(side_effect=OSError(errno.EIO, "broken")))
+    monkeypatch.setattr(CacheDisk, "probe", lambda _: False)
+    mount = world.mount()
+    await mount.cache.start()
+    with pytest.raises(FsError) as caught:
+        await mount.warmer.act(action, INO, 0)
+    assert (caught.value.errno, world.store.gets) == (requests.DISK_OUT, [])
 
 
 @pytest.mark.parametrize("rest", [b"", b"fetch", b"fetch.1", b"fetch.-8388608", b"burn.0", b"fetch." + b"0" * 19])
@@ -206,7 +232,7 @@ async def test_the_last_close_ends_the_prefetch(world: World) -> None:
     await world.write({INO: MODEL})
     mount = world.mount()
     for offset in SCATTERED:
-        mount.learning.waits(mount.open(), offset, BlockRef(99, offset // BLOCK, BLOCK))
+        mount.learning.missed(mount.open(), offset, BlockRef(99, offset // BLOCK, BLOCK))
     mount.open().close()
     await mount.quiet()
     assert world.store.gets == []

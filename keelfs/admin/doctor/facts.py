@@ -88,11 +88,12 @@ class Python:
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """`use`: "data", "cache" or "store"."""
+    """`use`: "data", "cache" or "store". `free_share`: what a cache leaves free."""
 
     use: str
     available_bytes: int
     size_bytes: int
+    free_share: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from keelfs.client.blocks.block_cache import UNVERIFIED, directory_of
+from keelfs.client.blocks.disk.cache_disk import UNVERIFIED, directory_of
 from keelfs.objects import block
 from keelfs.objects.layout import payload_bytes
 

@@ -35,8 +35,9 @@ _REFUSALS: Final = {
 _STOPS: Final = {
     requests.NO_ROOM: (
         "the cache cannot be written: the mount's --cache-size is too small (a number without a unit counts bytes), "
-        "the disk has less than 1 GiB free, or the disk fails; see the mount's log"
+        "the disk has less free space than --cache-free, or the disk fails; see the mount's log"
     ),
+    requests.DISK_OUT: "the cache's disk hangs or fails, so the mount has taken it out; see the mount's log",
     requests.TOO_MANY_PINS: "pins may take 90% of the cache; release some with --evict, or raise the mount's --cache-size",
     requests.STORE_AWAY: "the object store does not answer; run the command again to continue",
     errno.ENOTCONN: "the mount has ended; mount the volume, and run the command again to continue",

@@ -37,13 +37,6 @@ def cache(
         volume, group = VolumeUrl.parse(url), options.group()
         if group is None or not options.limit_bytes():
             raise ClientError("give --cache-group NAME, and a --cache-size above 0", exit_code=ExitCode.USAGE)
-        config = CacheConfig(
-            volume,
-            group,
-            options.directory(),
-            options.limit_bytes(),
-            defaults.access(volume.addresses),
-            defaults.store_limits(),
-        )
+        config = CacheConfig(volume, group, options.cache(), defaults.access(volume.addresses), defaults.store_limits())
         pool_freed_buffers(parse_size(defaults.buffer_size))
         uvloop.run(serve(config, ready.tell))

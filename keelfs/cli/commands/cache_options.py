@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Annotated, ClassVar
 
 import typer
 
 from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.group.settings import GroupSettings
 from keelfs.config.settings import settings
 from keelfs.protos.group_limits import WEIGHT_MAX
@@ -21,9 +21,23 @@ class CacheOptions:
     heading: ClassVar[str] = "Block cache"
 
     cache_dir: Annotated[
-        str, typer.Option(help="Directory of the block cache.", show_default="/var/cache/keelfs for root, else ~/.cache/keelfs")
+        str,
+        typer.Option(
+            metavar="DIR[:DIR...]",
+            help="Directories of the block cache, one on each disk.",
+            show_default="/var/cache/keelfs for root, else ~/.cache/keelfs",
+        ),
     ] = ""
-    cache_size: Annotated[str, typer.Option(help="Largest size of the block cache; 0 = no cache.", show_default="10GiB")] = ""
+    cache_size: Annotated[
+        str,
+        typer.Option(help="Largest size of the block cache, in all directories together; 0 = no cache.", show_default="10GiB"),
+    ] = ""
+    cache_free: Annotated[
+        str,
+        typer.Option(
+            metavar="PERCENT", help="The share of a disk's bytes and inodes that the cache leaves free.", show_default="17%"
+        ),
+    ] = ""
     cache_group: Annotated[str, typer.Option(metavar="NAME", help="Share the block cache with this group.")] = ""
     group_weight: Annotated[
         int | None,
@@ -48,8 +62,9 @@ class CacheOptions:
         typer.Option("--no-group-encryption", help="Do not encrypt the group's traffic. All members must agree."),
     ] = False
 
-    def directory(self) -> Path:
-        return Path(self.cache_dir) if self.cache_dir else settings().cache_directory()
+    def cache(self) -> CacheSettings:
+        given = {"cache_dir": self.cache_dir, "cache_free": self.cache_free}
+        return settings().model_copy(update={name: text for name, text in given.items() if text}).cache(self.limit_bytes())
 
     def limit_bytes(self) -> int:
         return parse_size(self.cache_size or settings().cache_size)

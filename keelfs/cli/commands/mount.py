@@ -161,8 +161,7 @@ def mount(
             source=url,
             mountpoint=mountpoint,
             options=_mount_options(options, read_only),
-            cache_dir=cache.directory(),
-            cache_bytes=cache.limit_bytes(),
+            cache=cache.cache(),
             group=cache.group(),
             buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),
             store=defaults.store_limits(),
@@ -200,7 +199,7 @@ def _run_recorded(config: MountConfig, ready: Ready, state: Path | None, *, atta
     record = MountRecord(config.mountpoint)
 
     def on_ready() -> None:
-        record.write(config.source, config.access, config.cache_dir if config.cache_bytes else None, state)
+        record.write(config.source, config.access, config.cache if config.cache.limit_bytes else None, state)
         ready.tell()
 
     if state is None:

@@ -66,9 +66,9 @@ class DiskTier:
             if self._absent_until_s.get(ref, 0.0) <= self._clock.time():
                 self._absent_until_s.put(ref, self._clock.time() + _ABSENT_S)
         elif fetch.is_warming:
-            return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, displaces=True)))
+            return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, is_read=False)))
         elif self._has_room:
-            self._write(ref, found.start, found.stored, displaces=True)
+            self._write(ref, found.start, found.stored)
         return found
 
     def written(self, ref: BlockRef, data: Buffer) -> None:
@@ -85,15 +85,17 @@ class DiskTier:
     def _has_room(self) -> bool:
         return self._writing_bytes < self._memory.limit_bytes // 4
 
-    def _write(self, ref: BlockRef, start: int, stored: Buffer | Segments, *, displaces: bool) -> asyncio.Future[bool | None]:
+    def _write(
+        self, ref: BlockRef, start: int, stored: Buffer | Segments, *, displaces: bool = True, is_read: bool = True
+    ) -> asyncio.Future[bool | None]:
         key = self._objects.key(*ref)
         if isinstance(stored, Segments):
             starts, size = stored.trailer.starts, len(stored.stored)
             pieces = [(starts[-1], stored.trailer.encoded), (starts[Span(start, start).segments[0]], stored.stored)]
-            writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces))
+            writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces, self._objects.block(key)))
         else:
             size = len(stored)
-            writing = self._cache.run(key, lambda disk: disk.put(key, (stored,), displaces=displaces))
+            writing = self._cache.run(key, lambda disk: disk.put(key, (stored,), displaces=displaces, is_read=is_read))
 
         def ended(_: object) -> None:
             self._writing_bytes -= size

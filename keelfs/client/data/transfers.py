@@ -109,6 +109,8 @@ class Transfers:
             "fetched_bytes": self._store.fetched_bytes + (group.fetched_bytes if group else 0),
             "prefetched_blocks": self.source.prefetches,
             "cache_bytes": cache.used if cache else 0,
+            "cache_disks_out": cache.disks_out if cache else 0,
+            "cache_disks_full": cache.disks_full if cache else 0,
             "cache_hits": disk.hits if disk else 0,
             "cache_misses": disk.misses if disk else 0,
             "group_hits": group.hits if group else 0,

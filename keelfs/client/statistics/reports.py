@@ -65,6 +65,8 @@ class Statistics:
             found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"], "group": data[f"group_{outcome}"]}
             counts.update({cache: count for cache, count in found.items() if count})
         report.store_retries, report.store_hedged = data["store_retries"], data["store_hedged"]
+        report.cache_bytes = data["cache_bytes"]
+        report.cache_disks_out, report.cache_disks_full = data["cache_disks_out"], data["cache_disks_full"]
         report.dirty_bytes = data["dirty_bytes"]
         if isinstance(self.meta.router, Router):
             journal = self.meta.router.journal

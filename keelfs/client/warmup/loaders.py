@@ -16,7 +16,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_tier import NoUrl
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.warmup.blocks import WarmupBlock
-from keelfs.client.warmup.requests import NO_ROOM, NOT_IN_GROUP, RELAYED
+from keelfs.client.warmup.requests import DISK_OUT, NO_ROOM, NOT_IN_GROUP, RELAYED
 
 if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
@@ -48,8 +48,8 @@ class Loader(abc.ABC):
     async def _load(self, block: WarmupBlock) -> bool:
         """Returns whether the block had to be fetched."""
 
-    def _renew(self, block: WarmupBlock) -> bool:
-        """Whether the block is known to be there. Counts as a use."""
+    async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+        """Whether the block is known to need no load."""
         return False
 
     @property
@@ -57,11 +57,12 @@ class Loader(abc.ABC):
         """False for a while after a block was refused."""
         return self._clock.time() >= self._full_until_s
 
-    async def start(self, block: WarmupBlock) -> asyncio.Task[bool] | None:
+    async def start(self, block: WarmupBlock, *, is_requested: bool = False) -> asyncio.Task[bool] | None:
         """Wait for a turn, and begin to load a block. None: it is there. The task is shared, so do not cancel it. It returns
-        whether the block had to be fetched, or raises FsError or ObjectMissing."""
+        whether the block had to be fetched, or raises FsError or ObjectMissing. `is_requested`: a user has asked for it, so
+        it evicts what a prefetch would leave alone."""
         ref = block.ref
-        if ref not in self._loading and not self._renew(block):
+        if not await self._is_there(block, is_requested=is_requested) and ref not in self._loading:
             await self._slots.acquire()
             if ref in self._loading:
                 self._slots.release()
@@ -94,19 +95,19 @@ class DiskLoader(Loader):
         return self.cache.limit_bytes
 
     async def holds(self, block: WarmupBlock) -> bool:
-        return self.cache.holds(block.key)
+        return await self._is_there(block, is_requested=False)
 
-    def _renew(self, block: WarmupBlock) -> bool:
-        return self.cache.holds(block.key, renew=True)
+    async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+        return bool(await self.cache.run(block.key, lambda disk: disk.holds(block.key, renew=is_requested)))
 
     async def _load(self, block: WarmupBlock) -> bool:
         try:
-            if await self._source.keep(block.ref, block.place):
+            if self.cache.is_in_service and await self._source.keep(block.ref, block.place):
                 return True
         except NoUrl as error:
             raise FsError(RELAYED, str(error)) from error
         self._refused()
-        raise FsError(NO_ROOM, f"the disk cache cannot keep {block.key}")
+        raise FsError(NO_ROOM if self.cache.is_in_service else DISK_OUT, f"the disk cache cannot keep {block.key}")
 
 
 class GroupLoader(Loader):

@@ -16,11 +16,11 @@ import threading
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import CacheDisk
 from keelfs.client.warmup.requests import TOO_MANY_PINS
 from keelfs.objects.layout import payload_bytes
 
-#: Of the cache's size. The rest stays for other data.
+#: Of a directory's limit. The rest stays for other data.
 PINNED_SHARE: Final = 0.9
 _PIN_NAME: Final = re.compile(r"(\d{1,19})_(\d{1,19})_(\d{1,9})", re.ASCII)
 
@@ -31,10 +31,10 @@ class FileChunk(NamedTuple):
 
 
 class Pins:
-    """Those of one volume. `root`: the inode that is mounted. Thread-safe."""
+    """Those of one volume on one disk. `root`: the inode that is mounted. Thread-safe."""
 
-    def __init__(self, cache: BlockCache, root: int) -> None:
-        self._cache = cache
+    def __init__(self, disk: CacheDisk, root: int) -> None:
+        self._disk = disk
         self._root = root
         self._lock = threading.Lock()
         self._bytes: int | None = None  # of all volumes; None: count them again
@@ -44,22 +44,22 @@ class Pins:
 
     def add(self, key: str, chunk: FileChunk) -> None:
         """Pin a block, which need not be cached yet. TOO_MANY_PINS if that exceeds the share of pins."""
-        with self._lock:
-            if not os.path.isdir(directory := f"{self._cache.pins}/{key}"):
+        with self._disk.health.holding(self._lock):
+            if not os.path.isdir(directory := f"{self._disk.pins}/{key}"):
                 if self._bytes is None:
-                    self._bytes = sum(size for _, size in _pinned(os.path.dirname(self._cache.pins)))
+                    self._bytes = sum(size for _, size in self._pinned(os.path.dirname(self._disk.pins)))
                 size = payload_bytes(key) or 0
-                if self._bytes + size > PINNED_SHARE * self._cache.limit_bytes:
+                if self._bytes + size > PINNED_SHARE * self._disk.usage.limit:
                     raise OSError(TOO_MANY_PINS, "too much is pinned")
-                os.makedirs(os.path.dirname(self._cache.pins), mode=0o700, exist_ok=True)
+                os.makedirs(os.path.dirname(self._disk.pins), mode=0o700, exist_ok=True)
                 os.makedirs(directory, exist_ok=True)
                 self._bytes += size
             os.close(os.open(self._path(key, chunk), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
 
     def remove(self, key: str, chunk: FileChunk) -> bool:
         """Remove the chunk's pin, whichever mount has set it. Returns whether the block has no pins now."""
-        directory = f"{self._cache.pins}/{key}"
-        with self._lock, contextlib.suppress(FileNotFoundError):
+        directory = f"{self._disk.pins}/{key}"
+        with self._disk.health.holding(self._lock), contextlib.suppress(FileNotFoundError):
             names = os.listdir(directory)
             own = [name for name in names if name.endswith(f"_{chunk.ino}_{chunk.number}")]
             for name in own:
@@ -74,21 +74,23 @@ class Pins:
         """The pins of mounts with this root."""
         self._bytes = None
         found: dict[FileChunk, list[str]] = {}
-        for directory, _ in _pinned(self._cache.pins):
+        for directory, _ in self._pinned(self._disk.pins):
             with contextlib.suppress(FileNotFoundError):
                 for name in filter(None, map(_PIN_NAME.fullmatch, os.listdir(directory))):
                     if int(name[1]) == self._root:
-                        key = directory.removeprefix(f"{self._cache.pins}/")
+                        key = directory.removeprefix(f"{self._disk.pins}/")
                         found.setdefault(FileChunk(int(name[2]), int(name[3])), []).append(key)
         return found
 
     def _path(self, key: str, chunk: FileChunk) -> str:
-        return f"{self._cache.pins}/{key}/{self._root}_{chunk.ino}_{chunk.number}"
+        return f"{self._disk.pins}/{key}/{self._root}_{chunk.ino}_{chunk.number}"
 
-
-def _pinned(top: str) -> Iterator[tuple[str, int]]:
-    """The directories of the pinned blocks below `top`, and the sizes of the blocks."""
-    for above, names, _ in os.walk(top):
-        sizes = {name: payload_bytes("/".join([*above.split("/")[-4:], name])) for name in names}
-        yield from ((f"{above}/{name}", size) for name, size in sizes.items() if size is not None)
-        names[:] = [name for name, size in sizes.items() if size is None]
+    def _pinned(self, top: str) -> Iterator[tuple[str, int]]:
+        """The directories of the pinned blocks below `top`, and the sizes of the blocks."""
+        for above, names, _ in os.walk(top):
+            sizes = {name: payload_bytes("/".join([*above.split("/")[-4:], name])) for name in names}
+            for name, size in sizes.items():
+                self._disk.health.progress()
+                if size is not None:
+                    yield f"{above}/{name}", size
+            names[:] = [name for name, size in sizes.items() if size is None]

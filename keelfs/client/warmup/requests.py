@@ -24,6 +24,7 @@ NO_CACHE: Final = errno.ENOMEDIUM
 NO_GROUP: Final = errno.ENXIO
 NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
 NO_ROOM: Final = errno.ENOSPC
+DISK_OUT: Final = errno.ENODEV  # it hangs or fails
 TOO_MANY_PINS: Final = errno.EDQUOT
 STORE_AWAY: Final = errno.EAGAIN
 RELAYED: Final = errno.EREMOTE  # the grant allows no presigned URL for the whole block

@@ -7,15 +7,17 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.client.blocks.block_cache import CacheDisk
 from keelfs.client.warmup.blocks import Blocks, WarmupBlock
 from keelfs.client.warmup.loaders import DiskLoader, GroupLoader, Loader
 from keelfs.client.warmup.pins import FileChunk, Pins
-from keelfs.client.warmup.requests import PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
+from keelfs.client.warmup.requests import DISK_OUT, PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES
 
@@ -52,7 +54,7 @@ class _Warmer(abc.ABC):
         return Answer(cached=_bytes([one for one in blocks if await self._loader.holds(one)]))
 
     async def _fetch(self, blocks: list[WarmupBlock]) -> Answer:
-        loads = {task: one for one in blocks if (task := await self._loader.start(one)) is not None}
+        loads = {task: one for one in blocks if (task := await self._loader.start(one, is_requested=True)) is not None}
         await asyncio.gather(*map(asyncio.shield, loads))
         return (await self._check(blocks))._replace(changed=_bytes([one for task, one in loads.items() if task.result()]))
 
@@ -85,7 +87,7 @@ class DiskWarmer(_Warmer):
     def __init__(self, blocks: Blocks, loader: DiskLoader, root: int) -> None:
         super().__init__(blocks, loader)
         self._cache = loader.cache
-        self._pins = Pins(loader.cache, root)
+        self._pins = {disk: Pins(disk, root) for disk in loader.cache.disks}
         self._sweeping: asyncio.Task[None] | None = None
         self._actions = {Action.FETCH: self._fetch, Action.PIN: self._pin, Action.CHECK: self._check, Action.EVICT: self._evict}
 
@@ -106,13 +108,14 @@ class DiskWarmer(_Warmer):
         await asyncio.shield(self._sweeping)
 
     async def _sweep(self) -> None:
-        try:
-            for chunk, keys in (await asyncio.to_thread(self._pins.by_chunk)).items():
-                with contextlib.suppress(FsError):  # the pins stay while the answer is not certain
-                    for key in set(keys) - await self._keys_of(chunk):
-                        await asyncio.to_thread(self._release, key, chunk)
-        except OSError as error:
-            _log.warning("cannot remove outdated pins", directory=self._cache.pins, error=str(error))
+        for disk in self._cache.disks:
+            try:
+                for chunk, keys in (await self._cache.run_on(disk, lambda disk: self._pins[disk].by_chunk()) or {}).items():
+                    with contextlib.suppress(FsError):  # the pins stay while the answer is not certain
+                        for key in set(keys) - await self._keys_of(chunk):
+                            await self._cache.run_on(disk, partial(self._release, key, chunk))
+            except OSError as error:
+                _log.warning("cannot remove outdated pins", directory=disk.pins, error=str(error))
 
     async def _keys_of(self, chunk: FileChunk) -> set[str]:
         try:
@@ -122,32 +125,45 @@ class DiskWarmer(_Warmer):
                 raise
             return set()
 
-    def _release(self, key: str, chunk: FileChunk) -> None:
-        if self._pins.remove(key, chunk):
-            self._cache.remove(key)
-
     async def _check(self, blocks: list[WarmupBlock]) -> Answer:
-        pinned = _bytes([one for one in blocks if self._pins.has(one.key, _chunk_of(one))])
+        pinned = _bytes([one for one in blocks if await self._cache.run(one.key, partial(self._is_pinned, one))])
         return (await super()._check(blocks))._replace(pinned=pinned, evictions=self._cache.evictions)
 
     async def _pin(self, blocks: list[WarmupBlock]) -> Answer:
-        def pin() -> None:
+        async def pin() -> None:
             for one in blocks:
-                self._pins.add(one.key, _chunk_of(one))
+                if not await self._cache.run(one.key, partial(self._add_pin, one)):
+                    raise FsError(DISK_OUT)
 
         try:
-            await asyncio.to_thread(pin)
+            await pin()
         except OSError as error:
             if error.errno != TOO_MANY_PINS:
                 raise
             await self.sweep()
-            await asyncio.to_thread(pin)
+            await pin()
         return await self._fetch(blocks)
 
     async def _remove(self, blocks: list[WarmupBlock]) -> None:
-        await asyncio.to_thread(self._cache.settle)
+        """From all disks: a block goes to another one while its own is out."""
         for one in blocks:
-            await asyncio.to_thread(self._release, one.key, _chunk_of(one))
+            release = partial(self._release, one.key, _chunk_of(one))
+            if not any(await asyncio.gather(*(self._cache.run_on(disk, release) for disk in self._cache.disks))):
+                raise FsError(DISK_OUT)
+
+    # in a disk's threads
+
+    def _is_pinned(self, block: WarmupBlock, disk: CacheDisk) -> bool:
+        return self._pins[disk].has(block.key, _chunk_of(block))
+
+    def _add_pin(self, block: WarmupBlock, disk: CacheDisk) -> bool:
+        self._pins[disk].add(block.key, _chunk_of(block))
+        return True
+
+    def _release(self, key: str, chunk: FileChunk, disk: CacheDisk) -> bool:
+        if self._pins[disk].remove(key, chunk):
+            disk.remove(key)
+        return True
 
 
 def _bytes(blocks: list[WarmupBlock]) -> int:

@@ -138,9 +138,9 @@ def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unkno
         return facts.Unknown(f"only root may look at process {pid}: it is another user's, or has a volume's key")
 
 
-def space(use: str, path: Path) -> facts.Space:
+def space(use: str, path: Path, free_share: float = 0.0) -> facts.Space:
     found = os.statvfs(path)
-    return facts.Space(use, found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+    return facts.Space(use, found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize, free_share)
 
 
 def _fsync(directory: Path) -> facts.Fsync:

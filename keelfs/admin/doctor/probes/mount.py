@@ -47,8 +47,8 @@ def observe(probes: Probes, mount: Mount) -> Probe[MountReport]:
     if pid is None:
         return report
     probes.observe(facts.Descriptors, path, partial(machine.descriptors, pid, is_server=False))
-    if (cache := record.cache_dir()) is not None:
-        probes.observe(facts.Space, cache, partial(_cache_space, cache))
+    for cache, free_share in record.cache_dirs().items():
+        probes.observe(facts.Space, cache, partial(_cache_space, cache, free_share))
     files = {name: Path(file) for name, file in record.credentials().items()}
     if "tls_cert" in files:
         credentials.observe_files(probes, files["tls_ca"], files["tls_cert"], files["tls_key"])
@@ -104,5 +104,5 @@ def _state(report: Probe[MountReport]) -> facts.MountState | facts.Unknown:
     return facts.MountState(own_version=__version__, **{name: getattr(found, name) for name in _REPORTED})
 
 
-def _cache_space(cache: Path) -> facts.Space | facts.Unknown:
-    return machine.space("cache", cache) if cache.is_dir() else facts.Unknown("the mount has no block cache")
+def _cache_space(cache: Path, free_share: float) -> facts.Space | facts.Unknown:
+    return machine.space("cache", cache, free_share) if cache.is_dir() else facts.Unknown("the mount has no block cache")

@@ -17,7 +17,9 @@ _KERNEL_MIN: Final = (5, 4)
 _MOUNT_DESCRIPTORS_MIN: Final = 1024
 _MEMORY_MIN_BYTES: Final = 512 << 20
 _RESERVE_BYTES: Final = 64 << 20  # ServerConfig.reserve_bytes
-_SPACE_MIN_BYTES: Final = 1 << 30  # also what the block cache leaves free
+_SPACE_MIN_BYTES: Final = 1 << 30
+#: A cache that fills its disk keeps the free space near its share. Below this part of it, the cache has nothing left to evict.
+_FREE_SHARE_MISSED: Final = 0.95
 _FSYNC_MAX_S: Final = 0.02
 
 
@@ -53,7 +55,7 @@ FEATURES: Final = (
 #: What a nearly full disk means, and what to do, by its use.
 _FULL: Final = {
     "data": (f"below {size_text(_RESERVE_BYTES)} a leader accepts only deletes", "free space, or lower --changelog-size"),
-    "cache": ("the mount caches no blocks", "free space, or mount with --cache-dir on another disk"),
+    "cache": ("the mount caches no blocks", "free space, lower --cache-free, or mount with --cache-dir on another disk"),
     "store": ("writes fail when it is full", "free space; keelfs gc URL shows unused objects"),
 }
 
@@ -164,7 +166,7 @@ def space(fact: facts.Space) -> Verdicts:
     effect, advice = _FULL[fact.use]
     if fact.available_bytes < _RESERVE_BYTES and fact.use != "cache":
         yield problem(f"only {text}; {effect}", advice)
-    elif fact.available_bytes < _SPACE_MIN_BYTES:
+    elif fact.available_bytes < (_FREE_SHARE_MISSED * fact.free_share * fact.size_bytes or _SPACE_MIN_BYTES):
         yield warning(f"only {text}; {effect}", advice)
     else:
         yield ok(text)

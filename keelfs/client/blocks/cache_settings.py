@@ -1,0 +1,41 @@
+"""The options of the block cache."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+
+SEPARATOR: Final = ":"
+_PERCENT: Final = re.compile(r"\s*(?:0|(\d{1,2}(?:\.\d+)?)\s*%)\s*", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSettings:
+    """The directories have equal parts of `limit_bytes`; 0 is no cache. `free_share` of each disk's bytes and inodes stays
+    free. The first directory also holds a group member's seed, and passthrough copies."""
+
+    directories: tuple[Path, ...]
+    limit_bytes: int
+    free_share: float = 0.0
+
+
+def parse_directories(text: str) -> tuple[Path, ...]:
+    """Absolute paths, each once. Raises ClientError."""
+    is_one = SEPARATOR in text and f"{SEPARATOR}/" not in text and os.path.isdir(text)  # version 0.2 had no lists
+    names = [text] if is_one else text.split(SEPARATOR)
+    if not all(names):
+        raise ClientError(f"the list of cache directories {text!r} has an empty entry", exit_code=ExitCode.USAGE)
+    return tuple(dict.fromkeys(Path(name).absolute() for name in names))
+
+
+def parse_free_share(text: str) -> float:
+    """From a percentage. Raises ClientError."""
+    if (found := _PERCENT.fullmatch(text)) is None:
+        raise ClientError(f"{text!r} is not a share of a disk; write for example 10% or 0", exit_code=ExitCode.USAGE)
+    return float(found[1] or 0) / 100

@@ -1,0 +1,295 @@
+"""Reads and writes the files of one cache directory.
+
+It is only a cache: a fault in it never fails a read or a write. Files are not synced, so a crash may damage them. The caller
+verifies what it reads, and calls `drop` on damaged files. Whole objects appear by rename, and never change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import secrets
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.buffers import Buffer
+from keelfs.base.log import get_logger
+from keelfs.client.blocks.disk import files, policy
+from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
+from keelfs.client.blocks.disk.health import DAMAGE, ERROR, Health
+from keelfs.client.blocks.disk.policy import Demand, Use
+from keelfs.client.blocks.disk.space import Space
+from keelfs.client.blocks.disk.usage import NO_SPACE, Usage
+from keelfs.objects import block
+from keelfs.objects.block import BlockCorrupt, BlockId
+from keelfs.objects.local_dir import write_all
+
+#: Ends the name of a file that is for a cache group, whose members may have forged it (group/holdings.py).
+UNVERIFIED: Final = ".group"
+_READ_FLAGS: Final = os.O_RDONLY | OPEN_FLAGS
+_FILE_BYTES_MAX: Final = 2 * block.BLOCK_BYTES_MAX
+_WARMED_MAX: Final = 4096
+_LOCKS: Final = 256
+#: These say nothing about the disk.
+_HARMLESS: Final = frozenset((errno.ENOENT, errno.ELOOP, errno.EISDIR, errno.EMFILE, errno.ENFILE, errno.ENOMEM))
+
+_log = get_logger(__name__)
+
+
+def directory_of(directory: Path, identity: str) -> str:
+    """The directory with the blocks of one identity, under the names of their objects."""
+    return f"{directory}/blocks/{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
+
+
+class CacheDisk:
+    """The calls block, and are thread-safe. Only `prepare` raises OSError; the others tell `health`.
+
+    `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
+    `owner`: see Usage. `pins`: the directory with the identity's pins."""
+
+    def __init__(
+        self,
+        directory: Path,
+        identity: str,
+        limit_bytes: int,
+        free_share: float = 0.0,
+        owner: str = "",
+        now_ns: Callable[[], int] = time.time_ns,
+    ) -> None:
+        self.directory = directory
+        self._root = directory_of(directory, identity)
+        self.pins = f"{directory}/pins/{os.path.basename(self._root)}"
+        self.health = Health()
+        self.usage = Usage(str(directory), limit_bytes, owner, self.health, now_ns)
+        self.space = Space(str(directory), free_share, self.usage, self.health, now_ns)
+        self.dropped = 0
+        self._now_ns = now_ns
+        self._grain_ns = policy.grain_ns(limit_bytes)
+        self._warmed: OrderedDict[str, bool] = OrderedDict()  # absent objects that a user has asked for
+        self._locks = [threading.Lock() for _ in range(_LOCKS)]
+
+    # reading
+
+    def read(self, key: str, offset: int = 0, length: int | None = None) -> bytes | None:
+        """The object's bytes, as from ObjectStore.get and not verified. None if it is not cached."""
+        try:
+            fd = os.open(f"{self._root}/{key}", _READ_FLAGS)
+            try:
+                info = os.fstat(fd)
+                size = min(info.st_size, _FILE_BYTES_MAX)
+                offset = max(size + offset, 0) if offset < 0 else min(offset, size)
+                data = os.pread(fd, size - offset if length is None else min(length, size - offset), offset)
+                # Neither the trailer nor a hole is what a reader of pieces looks for.
+                if not key.endswith(PIECES) or (offset + len(data) < size and any(data[-16:])):
+                    self._was_read(fd, info)
+                return data
+            finally:
+                os.close(fd)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            self._failed(error)
+            if error.errno == errno.EIO:
+                self.remove(key)
+            return None
+
+    def read_pieces(self, key: str, offset: int, length: int) -> bytes | None:
+        """Like `read`, from what `put_pieces` has written. Other bytes are zeros."""
+        return self.read(key + PIECES, offset, length)
+
+    def open(self, key: str) -> tuple[int, int] | None:
+        """A descriptor of the object's file, which the caller closes, and its size. None if it is not cached."""
+        fd = None
+        try:
+            fd = os.open(f"{self._root}/{key}", _READ_FLAGS)
+            info = os.fstat(fd)
+        except OSError as error:
+            if fd is not None:
+                os.close(fd)
+            self._failed(error)
+            return None
+        self._was_read(fd, info)
+        return fd, info.st_size
+
+    def holds(self, key: str, *, renew: bool = False) -> bool:
+        """Whether the whole object is cached. `renew`: a user has asked for it. Then it counts as reused, and if it is absent,
+        the next `put` evicts whatever is necessary."""
+        path = f"{self._root}/{key}"
+        is_there = os.access(path, os.F_OK)
+        if renew and is_there:
+            _record(path, Use(self._now_ns(), policy.REUSED))
+        elif renew:
+            self._warmed[key] = True
+            if len(self._warmed) > _WARMED_MAX:
+                self._warmed.popitem(last=False)
+        return is_there
+
+    def _was_read(self, fd: int, info: os.stat_result) -> None:
+        if use := policy.after_read(Use.of(info.st_mtime_ns), self._now_ns(), self._grain_ns):
+            _record(fd, use)
+
+    # writing
+
+    def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
+        """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
+        nothing. `is_read` is False for a prefetch."""
+        demand = Demand.WRITTEN if not displaces else Demand.READ if is_read else Demand.PREFETCHED
+        path, size = f"{self._root}/{key}", sum(map(len, parts))
+        try:
+            with self._changing(key):
+                taken = files.pages(size) - files.cost_at(path) - files.cost_at(path + PIECES)
+                if (use := self.space.admit(path, taken, Demand.WARMED if self._warmed.pop(key, False) else demand)) is None:
+                    return False
+                grown = 0
+                try:
+                    grown = self._write(path, parts, size, use)
+                    grown -= files.unlink(path + PIECES)
+                finally:
+                    self.usage.add((path, grown - taken))
+        except OSError as error:
+            self._failed(error, size)
+            return False
+        return True
+
+    def put_pieces(self, key: str, pieces: Sequence[tuple[int, Buffer]], block_id: BlockId) -> bool:
+        """Offer parts of an object, each at its offset. The first is the object's end. Returns whether the cache has kept them.
+        When all parts are there and intact, they become the whole object."""
+        whole, taken = f"{self._root}/{key}", sum(files.pages(len(piece)) for _, piece in pieces)
+        path = whole + PIECES
+        try:
+            with self._changing(key):
+                if os.access(whole, os.F_OK):
+                    return True
+                if (use := self.space.admit(path, taken, Demand.READ, f"@{pieces[-1][0]}")) is None:
+                    return False
+                before = files.cost_at(path)
+                try:
+                    if self._write_pieces(path, pieces, use, block_id):
+                        os.rename(path, whole)
+                finally:
+                    self.usage.add((path, files.cost_at(path) + files.cost_at(whole) - before - taken))
+        except OSError as error:
+            self._failed(error, taken)
+            return False
+        return True
+
+    def drop(self, key: str) -> None:
+        """Remove a damaged file."""
+        self.dropped += 1
+        _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
+        if not key.endswith(UNVERIFIED):  # or any member could have the disk taken out
+            self.health.blame(DAMAGE, "many of its files are damaged")
+        self.remove(key)
+
+    def remove(self, key: str) -> None:
+        """Remove an object and its pieces, even if it is pinned."""
+        path = f"{self._root}/{key}"
+        try:
+            with self._changing(key):
+                self.usage.add((path, -files.unlink(path) - files.unlink(path + PIECES)))
+        except OSError as error:
+            self._failed(error)
+
+    def _changing(self, key: str) -> contextlib.AbstractContextManager[None]:
+        return self.health.holding(self._locks[hash(key) % _LOCKS])
+
+    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: Use) -> int:
+        """Returns by how much the directory has grown."""
+        temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
+        fd = self._create(temporary)
+        try:
+            os.ftruncate(fd, size)  # for a sweep that counts it now
+            write_all(fd, parts)
+            _record(fd, use)
+            replaced = files.cost_at(path)
+            os.rename(temporary, path)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.unlink(temporary)
+            raise
+        finally:
+            os.close(fd)
+        return files.pages(size) - replaced
+
+    def _write_pieces(self, path: str, pieces: Sequence[tuple[int, Buffer]], use: Use, block_id: BlockId) -> bool:
+        """Returns whether the file is the whole object now."""
+        fd, size = self._create(path), pieces[0][0] + len(pieces[0][1])
+        try:
+            if (info := os.fstat(fd)).st_size == size:
+                use = use._replace(reads=max(use.reads, Use.of(info.st_mtime_ns).reads))
+            else:
+                os.ftruncate(fd, size)
+            for offset, piece in pieces:
+                os.lseek(fd, offset, os.SEEK_SET)
+                write_all(fd, (piece,))
+            _record(fd, use)
+            if files.cost(path, os.fstat(fd)) < size:
+                return False
+            block.check(os.pread(fd, size, 0), block_id)
+        except BlockCorrupt:
+            return False  # a hole that is smaller than a page, or damage, which a later read repairs
+        finally:
+            os.close(fd)
+        return True
+
+    def _create(self, path: str) -> int:
+        for _ in range(3):  # eviction removes empty directories, and a user may remove any
+            with contextlib.suppress(FileNotFoundError):
+                return os.open(path, os.O_RDWR | os.O_CREAT | OPEN_FLAGS, 0o600)
+            with contextlib.suppress(FileNotFoundError):
+                os.makedirs(self._root, mode=0o700, exist_ok=True)
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+
+    # for the watchdog
+
+    def prepare(self) -> None:
+        """Create the directory, and announce this process's limit. Raises OSError if there can be no such directory."""
+        with contextlib.suppress(OSError):  # `tend` and `put` report it
+            self.usage.take(self._root, 0)
+        os.makedirs(self._root, mode=0o700, exist_ok=True)
+
+    def tend(self) -> None:
+        """Do a tick's share of counting and evicting. It creates nothing, so it does not get in the way of `rm -r`."""
+        try:
+            self.usage.sweep()
+            self.space.shrink()
+        except OSError as error:
+            self._failed(error)
+        self._grain_ns = policy.grain_ns(self.usage.limit)
+
+    def probe(self) -> bool:
+        """Whether the disk stores a file and returns it. A full one passes, because it can still be read."""
+        path, data = f"{self._root}/{TEMPORARY}{secrets.token_hex(8)}", secrets.token_bytes(files.PAGE_BYTES)
+        try:
+            self.usage.take(path, 0)
+            with contextlib.ExitStack() as stack:
+                stack.callback(os.close, fd := self._create(path))
+                stack.callback(os.unlink, path)
+                write_all(fd, (data,))
+                os.fdatasync(fd)
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                return os.pread(fd, len(data), 0) == data
+        except OSError as error:
+            return error.errno in NO_SPACE
+
+    def _failed(self, error: OSError, size: int = 0) -> None:
+        if error.errno in NO_SPACE:
+            self.space.ran_out(size)
+        elif error.errno not in _HARMLESS:
+            _log.warning("cannot use a file of the block cache", directory=str(self.directory), error=str(error))
+            self.health.blame(ERROR, f"it fails: {error.strerror}")
+
+
+def _record(file: int | str, use: Use) -> None:
+    mtime_ns = use.mtime_ns
+    try:  # noqa: SIM105  # `suppress` would take a tenth of a hit's time
+        os.utime(file, ns=(mtime_ns, mtime_ns))
+    except OSError:
+        pass

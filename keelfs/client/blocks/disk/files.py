@@ -1,0 +1,131 @@
+"""The files below `blocks`: their names, what they cost, and two ways to visit ten million of them with little memory."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from typing import Final, NamedTuple
+
+PIECES: Final = ".pieces"
+TEMPORARY: Final = ".tmp-"
+#: For every file: other users may be able to write the directory.
+OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
+PAGE_BYTES: Final = 4096
+_ABANDONED_NS: Final = 600 * 10**9
+_DEPTH_MAX: Final = 8
+_OPEN_DIRECTORIES: Final = 16
+_WAITING_MAX: Final = 4096
+_DIRECTORIES_PER_SAMPLE: Final = 64
+
+#: A directory, as the names that lead to it from `blocks`.
+Folder = tuple[str, ...]
+_Listing = Generator[os.DirEntry[str], None, None]
+
+
+def pages(size: int) -> int:
+    """`size` bytes, rounded up to whole pages."""
+    return size + -size % PAGE_BYTES
+
+
+def cost(path: str, info: os.stat_result) -> int:
+    """The bytes that a file takes of the cache's limit."""
+    return info.st_blocks * 512 if path.endswith(PIECES) else pages(info.st_size)
+
+
+def cost_at(path: str) -> int:
+    """0 if there is no such file."""
+    try:
+        return cost(path, os.lstat(path))
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+
+
+def unlink(path: str) -> int:
+    """Returns the file's cost, or 0 if somebody else has removed it."""
+    try:
+        info = os.lstat(path)
+        os.unlink(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+    return cost(path, info)
+
+
+class Count(NamedTuple):
+    folder: Folder
+    entries: int
+    size: int
+
+
+def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], folder: Folder = ()) -> Iterator[Count]:
+    """Count the directories that sort after `after`, in order. Removes empty ones, and abandoned temporary files."""
+    path, below, entries, size = os.path.join(top, *folder), [], 0, 0
+    for entry in _listing(path):
+        progress()
+        entries += 1
+        with contextlib.suppress(FileNotFoundError):
+            if entry.is_dir(follow_symlinks=False):
+                below.append((*folder, entry.name))
+            elif folder > after:
+                info = entry.stat(follow_symlinks=False)
+                if entry.name.startswith(TEMPORARY) and abs(now_ns - info.st_mtime_ns) > _ABANDONED_NS:
+                    os.unlink(entry.path)
+                else:
+                    size += cost(entry.name, info)
+    if not entries and len(folder) > 1:
+        with contextlib.suppress(OSError):
+            os.rmdir(path)
+    if folder > after:
+        yield Count(folder, entries, size)
+    for child in sorted(below):
+        if child >= after[: len(child)] and len(child) <= _DEPTH_MAX:
+            yield from counts(top, after, now_ns, progress, child)
+
+
+class Sampler:
+    """Visits all files again and again. The files of one directory are of similar age, so it reads several directories in
+    turns, and chooses them by chance."""
+
+    def __init__(self, top: str, chance: random.Random) -> None:
+        self._top = top
+        self._chance = chance
+        self._open: deque[_Listing] = deque()
+        self._waiting: list[str] = []
+
+    def take(self, count: int) -> Iterator[str]:
+        """The paths of up to `count` more files. It ends early after a whole round."""
+        has_restarted = False
+        for _ in range(2 * count + _DIRECTORIES_PER_SAMPLE):
+            if not self._open and not self._waiting:
+                if has_restarted:
+                    return
+                has_restarted = True
+                self._waiting.append(self._top)
+            if self._waiting and len(self._open) < _OPEN_DIRECTORIES:
+                self._open.append(_listing(self._any_waiting()))
+            listing = self._open.popleft()
+            if (entry := next(listing, None)) is None:
+                continue
+            self._open.append(listing)
+            if entry.is_dir(follow_symlinks=False):
+                self._waiting.append(entry.path)
+                if len(self._waiting) > _WAITING_MAX:
+                    self._any_waiting()  # left for another round
+            elif not entry.name.startswith(TEMPORARY):
+                yield entry.path
+                if not (count := count - 1):
+                    return
+
+    def close(self) -> None:
+        while self._open:
+            self._open.pop().close()
+
+    def _any_waiting(self) -> str:
+        return self._waiting.pop(self._chance.randrange(len(self._waiting)))
+
+
+def _listing(path: str) -> _Listing:
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(path) as entries:
+        yield from entries

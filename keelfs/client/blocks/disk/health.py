@@ -1,0 +1,71 @@
+"""Tells whether a disk hangs or fails. The disk's threads report here, and the watchdog (block_cache.py) asks once a tick.
+
+Time is counted in ticks of the watchdog, so a process that was stopped for a while does not blame its disks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+A = TypeVar("A")
+
+TICK_S: Final = 1.0
+TIMEOUT_TICKS: Final = 5
+#: What an event adds to a disk's score. A power failure damages the files that were written last, so damage counts little.
+ERROR: Final = 24
+DAMAGE: Final = 4
+_SCORE_MAX: Final = 64  # each tick takes 1 off
+
+
+class Health:
+    def __init__(self) -> None:
+        self.ticks = 0
+        self._calls: dict[int, int] = {}  # thread -> the tick of its last progress
+        self._score = 0
+        self._fault = ""
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._calls
+
+    def watched(self, call: Callable[[A], T], argument: A) -> T:
+        thread = threading.get_ident()
+        self._calls[thread] = self.ticks
+        try:
+            return call(argument)
+        finally:
+            del self._calls[thread]
+
+    def progress(self) -> None:
+        """A long call says this whenever the disk has answered."""
+        if (thread := threading.get_ident()) in self._calls:
+            self._calls[thread] = self.ticks
+
+    @contextlib.contextmanager
+    def holding(self, lock: threading.Lock) -> Iterator[None]:
+        """Waiting for a lock is no timeout: its holder is watched."""
+        while not lock.acquire(timeout=TICK_S):
+            self.progress()
+        try:
+            yield
+        finally:
+            lock.release()
+
+    def blame(self, score: int, fault: str) -> None:
+        self._score += score
+        self._fault = fault
+
+    def forgive(self) -> None:
+        self._score = 0
+
+    def tick(self) -> str:
+        """Why the disk must be taken out, or an empty string."""
+        self.ticks += 1
+        if self.ticks - min(self._calls.copy().values(), default=self.ticks) >= TIMEOUT_TICKS:
+            return "it does not answer"
+        score, self._score = self._score, max(self._score - 1, 0)
+        return self._fault if score >= _SCORE_MAX else ""

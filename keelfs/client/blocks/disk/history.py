@@ -1,0 +1,51 @@
+"""Remembers when blocks that the cache has refused or evicted were last read. A hash table in a file, without a lock: a new
+entry overwrites an old one, and a lost or wrong entry costs at most one miss."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import struct
+from typing import Final
+
+from keelfs.client.blocks.disk.files import OPEN_FLAGS
+from keelfs.client.blocks.disk.policy import Past
+
+_SLOT: Final = struct.Struct("<Qqq")  # the hash of a name, and a Past
+_BYTES_PER_SLOT: Final = 64 << 10  # of the cache's limit
+_SLOTS_MIN: Final = 1 << 14
+_SLOTS_MAX: Final = 1 << 24
+
+
+class History:
+    """The calls suppress OSError."""
+
+    def __init__(self, path: str, limit_bytes: int) -> None:
+        self._path = path
+        self._slots = min(max(limit_bytes // _BYTES_PER_SLOT, _SLOTS_MIN), _SLOTS_MAX)
+
+    def past(self, name: str) -> Past:
+        hashed, offset = self._place(name)
+        with contextlib.suppress(OSError, struct.error):
+            fd = os.open(self._path, os.O_RDONLY | OPEN_FLAGS)
+            try:
+                found, *times = _SLOT.unpack(os.pread(fd, _SLOT.size, offset))
+            finally:
+                os.close(fd)
+            if found == hashed:
+                return Past(*times)
+        return Past()
+
+    def note(self, name: str, past: Past) -> None:
+        hashed, offset = self._place(name)
+        with contextlib.suppress(OSError, struct.error):
+            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | OPEN_FLAGS, 0o600)
+            try:
+                os.pwrite(fd, _SLOT.pack(hashed, *past), offset)
+            finally:
+                os.close(fd)
+
+    def _place(self, name: str) -> tuple[int, int]:
+        hashed = int.from_bytes(hashlib.blake2b(os.fsencode(name), digest_size=8).digest())
+        return hashed, hashed % self._slots * _SLOT.size

@@ -1,0 +1,171 @@
+"""Keeps a cache directory within its limit, and a share of its disk free. It applies policy.py to samples of the files."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import random
+import threading
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from keelfs.base.log import get_logger
+from keelfs.client.blocks.disk import files, policy
+from keelfs.client.blocks.disk.health import Health
+from keelfs.client.blocks.disk.history import History
+from keelfs.client.blocks.disk.policy import SECOND_NS, Candidate, Demand, Past, Use
+from keelfs.client.blocks.disk.usage import Usage
+
+_SAMPLES_PER_VICTIM: Final = 8
+_SAMPLES_AT_FIRST: Final = 1024
+#: If a sample has no candidate, most files are pinned. The long search that follows is made at most once a minute.
+_SEARCH_ROUNDS: Final = 64
+_SEARCH_PAUSE_NS: Final = 60 * SECOND_NS
+_EVICTIONS_PER_TICK: Final = 4096
+#: A file from so far in the future was written under a wrong clock, and would never be the oldest.
+_FUTURE_NS: Final = 3600 * SECOND_NS
+
+_log = get_logger(__name__)
+
+
+class Shortage(NamedTuple):
+    """How much a disk lacks of its free share. Negative numbers are room."""
+
+    size: int
+    inodes: int
+
+
+def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
+    """Measures as the kubelet does. Some file systems report no size, or no inodes. Raises OSError."""
+    info = os.statvfs(directory)
+    size = (math.ceil(free_share * info.f_blocks) - info.f_bavail) * info.f_frsize
+    inodes = math.ceil(free_share * info.f_files) - info.f_favail
+    return Shortage(size if info.f_blocks else -(1 << 62), inodes if info.f_files else -(1 << 62))
+
+
+class Space:
+    """Thread-safe. Calls raise OSError. `is_full`: the disk lacks its free share, and there is nothing left to evict."""
+
+    def __init__(self, directory: str, free_share: float, usage: Usage, health: Health, now_ns: Callable[[], int]) -> None:
+        self.evictions = 0
+        self.is_full = False
+        self._directory = directory
+        self._top, self._pins = f"{directory}/blocks", f"{directory}/pins"
+        self._free_share = free_share
+        self._usage = usage
+        self._health = health
+        self._now_ns = now_ns
+        self._lock = threading.Lock()
+        self._pool = policy.Pool()
+        self._sampler = files.Sampler(self._top, random.Random())
+        self._searched_ns = 0
+        self._has_pins = False
+        self._refused_bytes = 0
+
+    def admit(self, path: str, size: int, demand: Demand, part: str = "") -> Use | None:
+        """Make room for `size` more bytes of a file, and add them to the usage. Returns the file's first use, or None if it
+        stays out. `part` tells apart the pieces of one file."""
+        with self._health.holding(self._lock):
+            missing = self._usage.take(path, size)
+            lacks = shortage(self._directory, self._free_share)
+            if not missing:
+                if size <= 0 or (lacks.size + size <= 0 and lacks.inodes < 0):
+                    return policy.first_use(demand, Past(), self._now_ns())
+                self._usage.add((path, -size))
+            if demand is Demand.WRITTEN or size > self._usage.limit:
+                return None
+            if not (oldest := self._oldest()) and missing:  # somebody has removed the files
+                self._usage.sweep(at_once=True)
+                missing = self._usage.used + size - self._usage.limit
+            # A block makes room only for itself. If more must go, `shrink` sees to that.
+            needed = min(max(missing, lacks.size + size, int(lacks.inodes >= 0)), size)
+            use = self._replace(oldest, path, part, size, needed, demand)
+            if use is None and not oldest and (lacks.size + size > 0 or lacks.inodes >= 0):
+                self.ran_out(size)
+            return use
+
+    def ran_out(self, size: int) -> None:
+        """The disk has no room for `size` bytes."""
+        if not self.is_full:
+            _log.warning(
+                f"the block cache keeps nothing new, because less than {self._free_share:.0%} of its disk's bytes or inodes "
+                "would stay free; free space, or lower --cache-free",
+                directory=self._directory,
+            )
+        self.is_full, self._refused_bytes = True, size
+
+    def shrink(self) -> None:
+        """Evict some of what exceeds the limit, or of what others need of the disk."""
+        lacks = shortage(self._directory, self._free_share)
+        if self.is_full and lacks.size + self._refused_bytes <= 0 and lacks.inodes < 0:
+            self.is_full = False
+            _log.info("the disk of the block cache has room again", directory=self._directory)
+        size, inodes = lacks
+        for _ in range(_EVICTIONS_PER_TICK):
+            with self._health.holding(self._lock):  # each time anew, so that new blocks need not wait
+                if self._usage.excess() <= 0 and size <= 0 and inodes <= 0:
+                    return
+                if (victim := policy.victim(self._oldest(), Demand.WARMED, Past(), 0, 0)) is None:
+                    return
+                self._usage.add((victim.path, -self._evict(victim)))
+            size, inodes = size - victim.size, inodes - 1
+
+    def close(self) -> None:
+        with self._lock:
+            self._sampler.close()
+
+    def _replace(self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, demand: Demand) -> Use | None:
+        name = path[len(self._top) :] + part
+        history, now_ns, grain_ns = self._history(), self._now_ns(), policy.grain_ns(self._usage.limit)
+        past = history.past(name)
+        changes: list[tuple[str, int]] = []
+        try:
+            while needed > 0:
+                oldest = self._oldest() if changes else oldest
+                if (victim := policy.victim(oldest, demand, past, now_ns, grain_ns)) is None:
+                    if oldest and demand is Demand.READ:
+                        history.note(name, past.after_miss(now_ns, grain_ns))
+                    return None
+                changes.append((victim.path, -self._evict(victim)))
+                needed -= victim.size
+            changes.append((path, size))
+        finally:
+            self._usage.add(*changes)
+        return policy.first_use(demand, past, now_ns)
+
+    def _evict(self, victim: Candidate) -> int:
+        freed = files.unlink(victim.path)
+        self.evictions += 1
+        if victim.use.reads:
+            self._history().note(victim.path[len(self._top) :], Past(victim.use.at_ns))
+        with contextlib.suppress(OSError):
+            os.rmdir(os.path.dirname(victim.path))
+        return freed
+
+    def _history(self) -> History:
+        return History(f"{self._directory}/history", self._usage.limit)
+
+    def _oldest(self) -> list[Candidate]:
+        self._has_pins = os.path.isdir(self._pins)
+        if abs(self._now_ns() - self._searched_ns) < _SEARCH_PAUSE_NS:
+            counts = [_SAMPLES_PER_VICTIM, _SAMPLES_AT_FIRST]
+        else:
+            counts, self._searched_ns = [_SAMPLES_AT_FIRST] * _SEARCH_ROUNDS, self._now_ns()
+        for count in counts:
+            for one in filter(None, map(self._candidate, self._sampler.take(count))):
+                self._pool.offer(one)
+            if oldest := self._pool.oldest(self._candidate):
+                return oldest
+        return []
+
+    def _candidate(self, path: str) -> Candidate | None:
+        self._health.progress()
+        if self._has_pins and os.path.isdir(self._pins + path[len(self._top) :]):
+            return None
+        try:
+            info = os.lstat(path)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        use = Use.of(info.st_mtime_ns if info.st_mtime_ns < self._now_ns() + _FUTURE_NS else 0)
+        return Candidate(use, path, files.cost(path, info))
