@@ -64,8 +64,8 @@ def was_killed(pid: int) -> bool:
 
 
 def _exit_shows(pid: int, parse: Callable[[str], bool]) -> bool:
-    """execve(2) closes files while it holds a lock that readers of /proc/PID/stat wait for. That would be a deadlock, so this
-    reads the file only for a thread without memory. A thread that exits releases its memory before its files."""
+    """In many kernels, execve(2) closes files while it holds a lock that readers of /proc/PID/stat wait for. That would be a
+    deadlock, so this reads the file only for a thread without memory. A thread that exits releases its memory first."""
     try:
         if b"\nVmSize:" in Path(f"/proc/{pid}/status").read_bytes():
             return False

@@ -94,7 +94,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     server.keelfs("volume", "dump", url, home / f"{name}.dump")
     server.keelfs("volume", "backup", "run", url)
     with contextlib.closing(open_store(store)) as opened:
-        objects = {one.key: opened.get(one.key) for one in opened.list("") if name in one.key}
+        objects = {one.key: bytes(opened.get(one.key)) for one in opened.list("") if name in one.key}
     dump = (home / f"{name}.dump").read_bytes()
     backups = [data for key, data in objects.items() if key.startswith("_backups/") and data.startswith(dump[:8])]
     assert backups

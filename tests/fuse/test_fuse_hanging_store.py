@@ -103,7 +103,7 @@ def test_killed_programs_end_and_cached_reads_go_on(site: tuple[Cluster, Gate]) 
 
 
 def test_a_close_on_exec_that_waits_does_not_stop_the_mount(site: tuple[Cluster, Gate]) -> None:
-    """The mount looked whether the program was killed, and waited for a lock that execve(2) held."""
+    """To check on the program, the mount waited for a lock that execve(2) held. Recent kernels close first."""
     cluster, proxy = site
     top = cluster.mountpoint
     code = "os.write(opened(os.O_WRONLY | os.O_CREAT), bytes(1 << 20)); os.execlp('true', 'true')"
