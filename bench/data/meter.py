@@ -88,7 +88,16 @@ class Meter:
 @contextlib.contextmanager
 def profiled(pid: int, file: Path) -> Iterator[None]:
     """py-spy writes the stacks that hold the interpreter lock into `file`. The most frequent lines are printed."""
-    command = [PY_SPY, "record", "--gil", "--nonblocking", "--rate=500", "--format=raw", f"--output={file}", f"--pid={pid}"]
+    command = [
+        str(PY_SPY),
+        "record",
+        "--gil",
+        "--nonblocking",
+        "--rate=500",
+        "--format=raw",
+        f"--output={file}",
+        f"--pid={pid}",
+    ]
     file.parent.mkdir(parents=True, exist_ok=True)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as sampler:
         try:
