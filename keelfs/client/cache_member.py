@@ -34,6 +34,7 @@ class CacheConfig:
     cache: CacheSettings
     access: Access
     store: StoreLimits = field(default_factory=StoreLimits)
+    buffer_bytes: int = 300 << 20
 
 
 async def serve(config: CacheConfig, ready: Callable[[], None]) -> None:
@@ -63,7 +64,10 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     stack.callback(store.close)
     meta.events.attached.subscribe(lambda attachment: store.follow(attachment.settings))
     cache = await open_cache(config.cache, meta, stack, f"member of {config.group.name}")
-    data = DataSettings(prefix, volume.block_bytes, origins=volume.origins, uuid=volume.uuid, store=config.store)
+    buffer_bytes = max(config.buffer_bytes, 4 * volume.block_bytes)
+    data = DataSettings(
+        prefix, volume.block_bytes, buffer_bytes=buffer_bytes, origins=volume.origins, uuid=volume.uuid, store=config.store
+    )
     group = CacheGroup(config.group, await group_seed(config.cache, ""), meta, store, data, cache, store.urls)
     stack.push_async_callback(group.close)
     await group.start()

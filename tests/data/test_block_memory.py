@@ -27,6 +27,16 @@ def test_a_run_answers_for_its_bytes_until_a_longer_one_replaces_it() -> None:
     assert memory.take(run, 15, 50) == DATA[15:20], "a reader may still hold it"
 
 
+@given(st.lists(st.tuples(st.integers(0, 20), st.integers(1, 10)), max_size=12))
+def test_every_byte_of_runs_that_overlap_is_found(spans: list[tuple[int, int]]) -> None:
+    memory = BlockMemory(12_000)
+    for start, length in spans:
+        run = add(memory, 0, ahead=False, start=start, end=start + length)
+        assert memory.take(run, start, start + length) == DATA[start : start + length]
+    found = {at: run.data[at - run.start] for at in range(40) if (run := memory.find(BlockRef(1, 0, 100), at))}
+    assert found == {at: at for start, length in spans for at in range(start, start + length)}
+
+
 def test_data_that_was_read_takes_a_third_and_the_least_recently_used_goes() -> None:
     memory = BlockMemory(1200)
     runs = [add(memory, number, ahead=False) for number in range(4)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.store_tier import StoreTier
-from keelfs.client.blocks.tier import Span
+from keelfs.client.blocks.tier import Fetch, Found, Span
 from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.block_source import BlockSource
 from keelfs.objects import block
@@ -74,3 +75,22 @@ async def test_the_server_is_asked_only_for_each_files_own_bytes() -> None:
     assert await scene.read((RELAYED, 20), (RELAYED + 10, 100)) == [PAYLOAD[20:30], PAYLOAD[100:110]]
     assert scene.urls.relayed == [(Place(RELAYED, 0), 20, 10), (Place(RELAYED + 10, 0), 100, 10)]
     assert not scene.store.gets
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_random_read_shares_its_fetch_and_takes_no_other_reader_with_it(is_cancelled: bool) -> None:
+    """It makes the fetch in its own task."""
+    fetches, answered, ref = [], asyncio.Event(), BlockRef(7, 0, 4 << 20)
+
+    async def read(fetch: Fetch) -> Found:
+        fetches.append(fetch)
+        await answered.wait()
+        return Found(0, memoryview(PAYLOAD))
+
+    source = BlockSource(SimpleNamespace(read=read), SETTINGS, BlockMemory(1 << 20))
+    first, second = (asyncio.create_task(source.read(ref, start, 10)) for start in (0, 100))
+    await asyncio.sleep(0)
+    if is_cancelled:
+        first.cancel()
+    answered.set()
+    assert (await second, len(fetches)) == ([PAYLOAD[100:110]], 1 + is_cancelled)

@@ -57,13 +57,13 @@ def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
 def test_the_time_of_read_ahead_counts_from_when_a_program_needs_the_block() -> None:
     """Otherwise the readers of a busy group would turn to the store although no program waits."""
     reader = Reader()
-    ended = reader.peer_timeout.read_ahead(REF)
-    reader.now_s = 5
-    assert (reader.peer_timeout.due_s(0, REF), reader.peer_timeout.due_s(0)) == (5.25, 2)
-    assert reader.peer_timeout.due_s(-11, REF) == 5
-    reader.peer_timeout.needed(REF)
-    reader.now_s = 6
-    reader.peer_timeout.needed(REF)
-    assert reader.peer_timeout.due_s(0, REF) == 7
-    ended(None)
+    with reader.peer_timeout.read_ahead(REF):
+        with reader.peer_timeout.read_ahead(REF):
+            reader.now_s = 5  # another piece of the block has arrived
+        assert (reader.peer_timeout.due_s(0, REF), reader.peer_timeout.due_s(0)) == (5.25, 2)
+        assert reader.peer_timeout.due_s(-11, REF) == 5
+        reader.peer_timeout.needed(REF)
+        reader.now_s = 6
+        reader.peer_timeout.needed(REF)
+        assert reader.peer_timeout.due_s(0, REF) == 7
     assert reader.peer_timeout.due_s(0, REF) == 2

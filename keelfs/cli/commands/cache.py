@@ -23,6 +23,7 @@ def cache(
     url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
     options: Group[CacheOptions],
     logs: Group[LogOptions],
+    buffer_size: Annotated[str, typer.Option(help="Memory for blocks in transit.", show_default="300MiB")] = "",
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Give this machine's disk to a cache group, without a mount. Ctrl-C ends it."""
@@ -37,6 +38,7 @@ def cache(
         volume, group = VolumeUrl.parse(url), options.group()
         if group is None or not options.limit_bytes():
             raise ClientError("give --cache-group NAME, and a --cache-size above 0", exit_code=ExitCode.USAGE)
-        config = CacheConfig(volume, group, options.cache(), defaults.access(volume.addresses), defaults.store_limits())
-        pool_freed_buffers(parse_size(defaults.buffer_size))
+        access, buffer_bytes = defaults.access(volume.addresses), parse_size(buffer_size or defaults.buffer_size)
+        config = CacheConfig(volume, group, options.cache(), access, defaults.store_limits(), buffer_bytes)
+        pool_freed_buffers(buffer_bytes)
         uvloop.run(serve(config, ready.tell))

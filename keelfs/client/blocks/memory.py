@@ -6,9 +6,13 @@ They share one limit. Written data and transfers reserve memory, and fetched dat
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+_START: Final = attrgetter("start")
 
 
 class BlockRef(NamedTuple):
@@ -36,7 +40,7 @@ class BlockMemory:
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
-        self._runs: dict[BlockRef, list[Run]] = {}
+        self._runs: dict[BlockRef, list[Run]] = {}  # by their start. None covers another, so they are also sorted by their end
         self._ahead: OrderedDict[Run, None] = OrderedDict()
         self._others: OrderedDict[Run, None] = OrderedDict()
         self._others_bytes = 0
@@ -45,10 +49,9 @@ class BlockMemory:
 
     def find(self, ref: BlockRef, at: int) -> Run | None:
         """A run with this byte. Does not count as a use."""
-        for run in self._runs.get(ref, ()):
-            if run.start <= at < run.end:
-                return run
-        return None
+        runs = self._runs.get(ref, ())
+        index = bisect_right(runs, at, key=_START)
+        return runs[index - 1] if index and at < runs[index - 1].end else None
 
     def take(self, run: Run, start: int, end: int) -> memoryview:
         """The bytes from `start` to `end` of the block, as far as the run has them. The run may have been dropped."""
@@ -67,9 +70,13 @@ class BlockMemory:
 
     def add(self, ref: BlockRef, start: int, data: memoryview, *, for_stream: bool) -> Run:
         run = Run(ref, start, start + len(data), data, len(data))
-        for covered in [one for one in self._runs.get(ref, ()) if run.start <= one.start and one.end <= run.end]:
-            self._drop(covered)
-        self._runs.setdefault(ref, []).append(run)
+        if (larger := self.find(ref, start)) and larger.end >= run.end and len(larger.data) > len(data):
+            return larger
+        runs = self._runs.get(ref, [])
+        index = bisect_left(runs, start, key=_START)
+        while index < len(runs) and runs[index].end <= run.end:
+            self._drop(runs[index])
+        self._runs.setdefault(ref, []).insert(index, run)
         self.used += len(data)
         if for_stream:
             self._ahead[run] = None

@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 import errno
 from collections import deque
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, cast
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
@@ -43,7 +43,7 @@ _log = get_logger(__name__)
 @dataclass(slots=True, eq=False)
 class _Running:
     fetch: Fetch
-    task: asyncio.Task[Run]
+    ended: asyncio.Future[Run | None] = field(init=False)  # shared; None if the reader that made the fetch was cancelled
     is_on_disk: bool = False
 
 
@@ -107,11 +107,11 @@ class BlockSource:
 
     async def keep(self, ref: BlockRef, place: Place) -> bool:
         """Fetch a block for the disk cache. Returns whether the cache has taken it. Raises FsError, ObjectMissing, or NoUrl."""
-        if others := [one.task for one in self._running.get(ref, ()) if one.fetch.is_whole]:
+        if others := [one.ended for one in self._running.get(ref, ()) if one.fetch.is_whole]:
             await asyncio.wait(others)  # they fill the cache, too
         running = self._start(Fetch(ref, Span(0, ref.size), place, is_warming=True))
         try:
-            await asyncio.shield(running.task)
+            await asyncio.shield(running.ended)
         except NoUrl:
             raise
         except (ObjectStoreError, BlockCorrupt) as error:
@@ -128,11 +128,25 @@ class BlockSource:
             running.fetch.is_needed_for(need._replace(span=Span(start, min(need.span.end, running.fetch.span.end))))
             # Files share blocks. That fetch may lack the rights of this file, or meet damage that this read does not touch.
             with contextlib.suppress(ObjectMissing, ObjectDenied, BlockCorrupt):
-                run = await asyncio.shield(running.task)
-                if run.start <= start < run.end:
+                run = await asyncio.shield(running.ended)
+                if run is not None and run.start <= start < run.end:
                     return run
         fetch = Fetch(ref, self._span_for(ref, need.span, packed, unit), need.place, need, for_stream=bool(unit) and not packed)
-        return await asyncio.shield(self._start(fetch).task)
+        if unit or fetch.is_whole:
+            return cast("Run", await asyncio.shield(self._start(fetch).ended))
+        # A random read makes its fetch itself. A task would delay the request, and then the answer, by turns of the event loop.
+        running, run = self._register(fetch), None
+        running.ended = asyncio.get_running_loop().create_future()
+        try:
+            run = await self._run(running)
+        except Exception as error:
+            running.ended.set_exception(error)
+            _ignore_result(running.ended)
+            raise
+        finally:
+            if not running.ended.done():
+                running.ended.set_result(run)
+        return run
 
     def _span_for(self, ref: BlockRef, needed: Span, packed: Extent | None, unit: int) -> Span:
         """A request to the store costs more than a few extra bytes."""
@@ -153,26 +167,32 @@ class BlockSource:
         return None
 
     def _start(self, fetch: Fetch) -> _Running:
-        async def run() -> Run:
-            size, wait = fetch.span.end - fetch.span.start, self._waits.begin()
-            self._memory.reserve(size)
-            try:
-                found = await self._tier.read(fetch)
-            finally:
-                self._memory.reserve(-size)
-                self._waits.end(wait)
-                self._running[fetch.ref].remove(running)
-                if not self._running[fetch.ref]:
-                    del self._running[fetch.ref]
-            running.is_on_disk = found.is_on_disk
-            if found.is_from_store and not fetch.is_whole and not fetch.for_stream:
-                self._promote(fetch)
-            return self._memory.add(fetch.ref, found.start, found.payload, for_stream=fetch.for_stream)
+        running = self._register(fetch)
+        running.ended = self.background.start(self._run(running))
+        running.ended.add_done_callback(_ignore_result)
+        return running
 
-        running = _Running(fetch, self.background.start(run()))
-        running.task.add_done_callback(_ignore_result)
+    def _register(self, fetch: Fetch) -> _Running:
+        running = _Running(fetch)
         self._running.setdefault(fetch.ref, []).append(running)
         return running
+
+    async def _run(self, running: _Running) -> Run:
+        fetch = running.fetch
+        size, wait = fetch.span.end - fetch.span.start, self._waits.begin()
+        self._memory.reserve(size)
+        try:
+            found = await self._tier.read(fetch)
+        finally:
+            self._memory.reserve(-size)
+            self._waits.end(wait)
+            self._running[fetch.ref].remove(running)
+            if not self._running[fetch.ref]:
+                del self._running[fetch.ref]
+        running.is_on_disk = found.is_on_disk
+        if found.is_from_store and not fetch.is_whole and not fetch.for_stream:
+            self._promote(fetch)
+        return self._memory.add(fetch.ref, found.start, found.payload, for_stream=fetch.for_stream)
 
     def _promote(self, fetch: Fetch) -> None:
         """Fetch a whole block if small ranges of it are read repeatedly."""
@@ -193,7 +213,7 @@ class BlockSource:
         return FsError(errno.EIO, str(error))
 
 
-def _ignore_result(task: asyncio.Task[Run]) -> None:
+def _ignore_result(task: asyncio.Future[Run | None]) -> None:
     """Retrieve the error of a fetch that nobody waits for, so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -36,6 +37,7 @@ class PeerTimeout:
         self._suspects: BoundedMap[BlockRef, tuple[Member, float]] = BoundedMap(_SUSPECTS_MAX)
         self._fetching: dict[object, float] = {}  # when own fetches began, oldest first
         self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
+        self._ahead_counts: Counter[BlockRef] = Counter()  # of their fetches
         self._slowest_s = 0.0  # of the recent ones
         self._slowest_counts_until_s = -math.inf
 
@@ -51,10 +53,17 @@ class PeerTimeout:
             due_s = max(due_s, now_s + timeout_s / 8 if needed_s is None else needed_s + wait_s)
         return min(due_s, since_s + self._settings.deadline_s)
 
-    def read_ahead(self, ref: BlockRef) -> Callable[[object], object]:
-        """No program needs the block yet. Call the result when its fetch has ended."""
-        self._ahead[ref] = None
-        return lambda _: self._ahead.pop(ref, None)
+    @contextlib.contextmanager
+    def read_ahead(self, ref: BlockRef) -> Iterator[None]:
+        """Around a fetch that no program needs yet. A stream with little memory makes several for one block."""
+        self._ahead.setdefault(ref, None)
+        self._ahead_counts[ref] += 1
+        try:
+            yield
+        finally:
+            self._ahead_counts[ref] -= 1
+            if not self._ahead_counts[ref]:
+                del self._ahead[ref], self._ahead_counts[ref]
 
     def needed(self, ref: BlockRef) -> None:
         """A program waits for the block."""

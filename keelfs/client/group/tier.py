@@ -15,19 +15,16 @@ class GroupTier:
         self._timeout = group.peers.peer_timeout
 
     async def read(self, fetch: Fetch) -> Found:
-        found = await (self._read(fetch) if fetch.need is not None or fetch.is_warming else self._read_ahead(fetch))
+        if fetch.need is None and not fetch.is_warming:
+            with self._timeout.read_ahead(fetch.ref):
+                fetch.when_needed(lambda _: self._timeout.needed(fetch.ref))
+                found = await self._read(fetch)
+        else:
+            found = await self._read(fetch)
         if found is not None:
             return found
         with self._timeout.own_fetch(fetch.ref):
             return await self._further.read(fetch)
-
-    async def _read_ahead(self, fetch: Fetch) -> Found | None:
-        ended = self._timeout.read_ahead(fetch.ref)
-        fetch.when_needed(lambda _: self._timeout.needed(fetch.ref))
-        try:
-            return await self._read(fetch)
-        finally:
-            ended(None)
 
     async def _read(self, fetch: Fetch) -> Found | None:
         if not fetch.is_whole:
