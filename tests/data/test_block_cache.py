@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import fcntl
 import os
@@ -199,6 +200,24 @@ def test_a_data_set_above_the_limit_gets_hits_in_each_epoch(site: Site, pause_s:
         assert len(site.read(disk, "abcdef")) == 5
 
 
+def test_a_warm_up_waits_if_a_file_that_is_being_written_has_all_the_room(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, has_begun, is_awaited = site.open(1), threading.Event(), threading.Event()
+
+    def write_slowly(fd: int, parts: tuple[bytes]) -> None:
+        has_begun.set()
+        is_awaited.wait()
+        os.write(fd, *parts)
+
+    monkeypatch.setattr("keelfs.client.blocks.disk.cache_disk.write_all", write_slowly)
+    monkeypatch.setattr("keelfs.client.blocks.disk.cache_disk.CacheDisk._changing", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("keelfs.client.blocks.disk.space.time", SimpleNamespace(sleep=lambda _: is_awaited.set()))
+    (first := threading.Thread(target=disk.put, args=("v/a", DATA), daemon=True)).start()
+    has_begun.wait()
+    assert site.warm(disk, "b")
+    first.join()
+    assert site.held() == "b"
+
+
 def test_files_from_the_future_are_evicted_first(site: Site) -> None:
     disk = site.open(2)
     site.wait(1e8)
@@ -299,6 +318,13 @@ def test_a_start_beside_many_files_reads_no_directory_and_short_lives_count_them
         site.wait(1)
         (disk := site.open(1000)).tend()
     assert disk.usage.used == 122 * PAGE
+
+
+def test_no_step_of_a_sweep_is_taken_that_cannot_be_recorded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = site.open()
+    (site.directory / "usage").unlink()
+    monkeypatch.setattr(os, "scandir", pytest.fail)
+    disk.tend()
 
 
 def test_the_sweep_repairs_what_a_killed_process_leaves(site: Site) -> None:

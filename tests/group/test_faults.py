@@ -103,7 +103,7 @@ async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_s
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.client.group.holdings._FULL_S", 600)
-    monkeypatch.setattr("keelfs.client.blocks.disk.space.Space.admit", lambda *_: None)
+    monkeypatch.setattr("keelfs.client.blocks.disk.space.Space._admit", lambda *_: None)
     owner, reader = await scene.group(1, 0)
     ref = scene.stored()
     assert await scene.reads(reader, ref)

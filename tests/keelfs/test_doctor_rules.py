@@ -70,6 +70,7 @@ CASES = (
     (f.Server(None, "", "it differs"), "server", "problem", "cannot start: it differs"),
     (f.Space("data", 1 << 20, GIB), "space", "problem", "accepts only deletes"),
     (f.Space("store", GIB // 2, GIB), "space", "warning", "keelfs gc"),
+    (f.Space("cache", 10 * GIB, 100 * GIB, 0.17), "space", "warning", "--cache-free"),
     (f.Space("cache", 0, GIB), "space", "warning", "--cache-dir"),
     (f.Fsync(0.04), "fsync", "warning", "40 ms"),
     (replace(ALIVE, errno=errno.ENOTCONN), "alive", "problem", "keelfs umount '/a b' && keelfs mount -d keel://h/v '/a b'"),

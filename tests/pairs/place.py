@@ -55,8 +55,9 @@ class Stage:
 
     @functools.cached_property
     def cached(self) -> Path:
-        """The top on a third mount, which has a disk cache. A file:// store gets one only in a group."""
-        return self.cluster.mount("three", "--cache-group", "alone") / self.directory
+        """The top on a third mount, which has a cache on two disks. A file:// store gets one only in a group."""
+        disks = f"{self.cluster.home}/three.cache:{self.cluster.home}/three.second"
+        return self.cluster.mount("three", "--cache-group", "alone", "--cache-dir", disks) / self.directory
 
     @functools.cached_property
     def through_pyfuse3(self) -> Path:

@@ -7,8 +7,10 @@ import errno
 import io
 import os
 import random
+import threading
 import zipfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -179,6 +181,28 @@ async def test_a_warm_up_says_that_the_disk_is_out(world: World, monkeypatch: py
     with pytest.raises(FsError) as caught:
         await mount.warmer.act(action, INO, 0)
     assert (caught.value.errno, world.store.gets) == (requests.DISK_OUT, [])
+
+
+async def test_the_event_loop_never_touches_a_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    on_loop = []
+
+    def watched(name: str, call: Callable[..., object], path: object, *rest: object, **options: object) -> object:
+        if str(world.directory) in str(path) and threading.current_thread() is threading.main_thread():
+            on_loop.append(name)
+        return call(path, *rest, **options)
+
+    await world.write({INO: MODEL})
+    with monkeypatch.context() as patch:
+        for name in ("open", "access", "stat", "lstat", "statvfs", "scandir", "listdir", "mkdir", "unlink", "utime"):
+            patch.setattr(os, name, partial(watched, name, getattr(os, name)))
+        mount = world.mount()
+        await mount.cache.start()
+        await mount.read(INO, *SCATTERED)
+        await mount.quiet()
+        for action in (Action.FETCH, Action.PIN, Action.CHECK, Action.EVICT):
+            await mount.warmer.act(action, INO, 0)
+            await mount.warmer.sweep()
+    assert on_loop == []
 
 
 @pytest.mark.parametrize("rest", [b"", b"fetch", b"fetch.1", b"fetch.-8388608", b"burn.0", b"fetch." + b"0" * 19])

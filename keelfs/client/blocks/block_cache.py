@@ -89,6 +89,8 @@ class BlockCache:
         """Create the directories. Raises ClientError if all of their paths are wrong, but not for disks that fail or hang."""
         found = await asyncio.gather(*(drive.run(CacheDisk.prepare) for drive in self._drives), return_exceptions=True)
         errors = {drive: error for drive, error in zip(self._drives, found, strict=True) if isinstance(error, OSError)}
+        if bugs := [error for error in found if error is not None and not isinstance(error, OSError)]:
+            raise bugs[0]
         if len(errors) == len(found) and not any(error.errno in (errno.EIO, *NO_SPACE) for error in errors.values()):
             drive, error = next(iter(errors.items()))
             raise ClientError(f"cannot use the cache directory {drive.disk.directory}: {error.strerror}") from error

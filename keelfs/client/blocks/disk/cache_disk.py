@@ -140,18 +140,18 @@ class CacheDisk:
         """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
         nothing. `is_read` is False for a prefetch."""
         demand = Demand.WRITTEN if not displaces else Demand.READ if is_read else Demand.PREFETCHED
-        path, size = f"{self._root}/{key}", sum(map(len, parts))
+        path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
             with self._changing(key):
                 taken = files.pages(size) - files.cost_at(path) - files.cost_at(path + PIECES)
-                if (use := self.space.admit(path, taken, Demand.WARMED if self._warmed.pop(key, False) else demand)) is None:
-                    return False
-                grown = 0
-                try:
-                    grown = self._write(path, parts, size, use)
-                    grown -= files.unlink(path + PIECES)
-                finally:
-                    self.usage.add((path, grown - taken))
+                with self.space.admitting(path, taken, Demand.WARMED if self._warmed.pop(key, False) else demand) as use:
+                    if use is None:
+                        return False
+                    try:
+                        grown = self._write(path, parts, size, use)
+                        grown -= files.unlink(path + PIECES)
+                    finally:
+                        self.usage.add((path, grown - taken))
         except OSError as error:
             self._failed(error, size)
             return False
@@ -166,14 +166,15 @@ class CacheDisk:
             with self._changing(key):
                 if os.access(whole, os.F_OK):
                     return True
-                if (use := self.space.admit(path, taken, Demand.READ, f"@{pieces[-1][0]}")) is None:
-                    return False
-                before = files.cost_at(path)
-                try:
-                    if self._write_pieces(path, pieces, use, block_id):
-                        os.rename(path, whole)
-                finally:
-                    self.usage.add((path, files.cost_at(path) + files.cost_at(whole) - before - taken))
+                with self.space.admitting(path, taken, Demand.READ, f"@{pieces[-1][0]}") as use:
+                    if use is None:
+                        return False
+                    before = files.cost_at(path)
+                    try:
+                        if self._write_pieces(path, pieces, use, block_id):
+                            os.rename(path, whole)
+                    finally:
+                        self.usage.add((path, files.cost_at(path) + files.cost_at(whole) - before - taken))
         except OSError as error:
             self._failed(error, taken)
             return False

@@ -7,7 +7,8 @@ import math
 import os
 import random
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
@@ -22,6 +23,7 @@ _SAMPLES_AT_FIRST: Final = 1024
 #: If a sample has no candidate, most files are pinned. The long search that follows is made at most once a minute.
 _SEARCH_ROUNDS: Final = 64
 _SEARCH_PAUSE_NS: Final = 60 * SECOND_NS
+_POLL_S: Final = 0.002
 _EVICTIONS_PER_TICK: Final = 4096
 #: A file from so far in the future was written under a wrong clock, and would never be the oldest.
 _FUTURE_NS: Final = 3600 * SECOND_NS
@@ -62,28 +64,19 @@ class Space:
         self._searched_ns = 0
         self._has_pins = False
         self._refused_bytes = 0
+        self._writing: set[str] = set()
 
-    def admit(self, path: str, size: int, demand: Demand, part: str = "") -> Use | None:
-        """Make room for `size` more bytes of a file, and add them to the usage. Returns the file's first use, or None if it
-        stays out. `part` tells apart the pieces of one file."""
+    @contextlib.contextmanager
+    def admitting(self, path: str, size: int, demand: Demand, part: str = "") -> Iterator[Use | None]:
+        """Make room for `size` more bytes of a file, and add them to the usage. Write them within the context. It gives the
+        file's first use, or None if the file stays out. `part` tells apart the pieces of one file."""
         with self._health.holding(self._lock):
-            missing = self._usage.take(path, size)
-            lacks = shortage(self._directory, self._free_share)
-            if not missing:
-                if size <= 0 or (lacks.size + size <= 0 and lacks.inodes < 0):
-                    return policy.first_use(demand, Past(), self._now_ns())
-                self._usage.add((path, -size))
-            if demand is Demand.WRITTEN or size > self._usage.limit:
-                return None
-            if not (oldest := self._oldest()) and missing:  # somebody has removed the files
-                self._usage.sweep(at_once=True)
-                missing = self._usage.used + size - self._usage.limit
-            # A block makes room only for itself. If more must go, `shrink` sees to that.
-            needed = min(max(missing, lacks.size + size, int(lacks.inodes >= 0)), size)
-            use = self._replace(oldest, path, part, size, needed, demand)
-            if use is None and not oldest and (lacks.size + size > 0 or lacks.inodes >= 0):
-                self.ran_out(size)
-            return use
+            if (use := self._admit(path, size, demand, part)) is not None:
+                self._writing.add(path)
+        try:
+            yield use
+        finally:
+            self._writing.discard(path)
 
     def ran_out(self, size: int) -> None:
         """The disk has no room for `size` bytes."""
@@ -114,6 +107,25 @@ class Space:
     def close(self) -> None:
         with self._lock:
             self._sampler.close()
+
+    def _admit(self, path: str, size: int, demand: Demand, part: str) -> Use | None:
+        missing = self._usage.take(path, size)
+        lacks = shortage(self._directory, self._free_share)
+        if not missing:
+            if size <= 0 or (lacks.size + size <= 0 and lacks.inodes < 0):
+                return policy.first_use(demand, Past(), self._now_ns())
+            self._usage.add((path, -size))
+        if demand is Demand.WRITTEN or size > self._usage.limit:
+            return None
+        if not (oldest := self._oldest()) and missing:  # somebody has removed the files
+            self._usage.sweep(at_once=True)
+            missing = self._usage.used + size - self._usage.limit
+        # A block makes room only for itself. If more must go, `shrink` sees to that.
+        needed = min(max(missing, lacks.size + size, int(lacks.inodes >= 0)), size)
+        use = self._replace(oldest, path, part, size, needed, demand)
+        if use is None and not oldest and (lacks.size + size > 0 or lacks.inodes >= 0):
+            self.ran_out(size)
+        return use
 
     def _replace(self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, demand: Demand) -> Use | None:
         name = path[len(self._top) :] + part
@@ -147,6 +159,16 @@ class Space:
         return History(f"{self._directory}/history", self._usage.limit)
 
     def _oldest(self) -> list[Candidate]:
+        """In a small cache, the files that are being written may be the only candidates. Then it waits for them."""
+        was_writing = bool(self._writing)
+        if (oldest := self._sampled()) or not was_writing:
+            return oldest
+        while self._writing:
+            self._health.progress()
+            time.sleep(_POLL_S)
+        return self._sampled()
+
+    def _sampled(self) -> list[Candidate]:
         self._has_pins = os.path.isdir(self._pins)
         if abs(self._now_ns() - self._searched_ns) < _SEARCH_PAUSE_NS:
             counts = [_SAMPLES_PER_VICTIM, _SAMPLES_AT_FIRST]

@@ -90,6 +90,7 @@ class Usage:
         self._now_ns = now_ns
         self._lock = threading.Lock()
         self._has_claimed = False
+        self._is_saved = False  # the last call's changes
         self._unsaved = 0  # bytes
         self._tries = _LOCK_TRIES
 
@@ -120,6 +121,8 @@ class Usage:
             if not at_once and 0 < record.due_ns - now_ns <= _PAUSE_MAX_NS:
                 return
             record.due_ns = now_ns + _SWEEP_PAUSE_NS
+        if not self._is_saved and not at_once:
+            return  # every tick would repeat this step
         position: Folder = ()
         entries = size = 0
         for count in files.counts(self._top, start, now_ns, self._health.progress):
@@ -161,7 +164,9 @@ class Usage:
             self._claim(record)
             yield record
             self.used, self.limit, self._unsaved = record.used, record.limit, record.used - saved
-            if fd is not None and is_locked and ((changed := record.encode()) == data[: len(changed)] or _save(fd, changed)):
+            changed = record.encode()
+            self._is_saved = fd is not None and is_locked and (data.startswith(changed) or _save(fd, changed))
+            if self._is_saved:
                 self._unsaved, self._has_claimed = 0, True
 
     def _open(self, creates: bool) -> tuple[int | None, bool]:
