@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -84,6 +84,9 @@ image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPO
 	mkdir -p dist
 	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
 
+clouds: setup-dev ## the stores against MinIO, Azurite and an emulator of Google Cloud Storage, which they install; needs root and micromamba
+	$(BIN)/python -m pytest -m clouds tests/contracts tests/clouds
+
 kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
 	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
 
@@ -136,7 +139,7 @@ protos-check: setup-dev ## the checked-in protobuf code is what the .proto files
 lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock
 	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
-	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes -c requirements-dev.lock -o requirements-image.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) .mypy_cache .ruff_cache .pytest_cache .hypothesis

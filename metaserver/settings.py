@@ -1,6 +1,6 @@
 """A volume's settings as an administrator gives them: validated, defaults filled in, in one canonical JSON text.
 
-store            where file data goes: file:///path or s3://bucket[/prefix][?endpoint=...&region=...&...]; no secrets
+store            where file data goes: file:///path or a bucket, such as s3://bucket[/prefix][?endpoint=...&...]; no secrets
 block_bytes      size of one object, a power of two
 inline_bytes     slices up to this size are kept in the metadata
 capacity_bytes   limit of the volume, 0 = none
@@ -33,6 +33,7 @@ from keelfs.core.data import encoding, sources
 from keelfs.core.errors import FsError
 from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from keelfs.metaserver.errors import AdminError
+from keelfs.objects.cloud.bucket import CLOUDS
 
 SETTINGS_BYTES_MAX: Final = 64 << 10
 STORE_URL_MAX: Final = 4096
@@ -76,11 +77,11 @@ def check_store(value: Any) -> str:
     if url.scheme == "file":
         if url.netloc or not url.path.startswith("/") or url.path == "/":
             raise SettingsError("a file store needs an absolute path below /: file:///path")
-    elif url.scheme == "s3":
+    elif url.scheme in CLOUDS:
         if not url.netloc:
-            raise SettingsError("an s3 store needs a bucket: s3://bucket/prefix")
+            raise SettingsError(f"the store needs a bucket: {CLOUDS[url.scheme].usage}")
     else:
-        raise SettingsError(f"store has the unknown scheme {url.scheme!r}: file:///path or s3://bucket/prefix")
+        raise SettingsError(f"store has the unknown scheme {url.scheme!r}: file:///path, or s3://, gs:// or az:// and a bucket")
     return value
 
 
@@ -145,8 +146,12 @@ def _presigned_store(settings: dict[str, Any]) -> str:
     if _data_access(settings.get("data_access", "direct")) == "direct":
         return ""
     for store in (settings["store"], settings.get("far_store")):
-        if store and urlsplit(store).scheme != "s3":
-            raise SettingsError(f"presigned URLs need s3:// stores, not {store}; use a bucket, or --data-access direct")
+        if store and (cloud := CLOUDS.get(urlsplit(store).scheme)) is None:
+            raise SettingsError(
+                f"presigned URLs need s3:// or gs:// stores, not {store}; use a bucket, or --data-access direct"
+            )
+        if store and cloud is not None and cloud.why_no_urls:
+            raise SettingsError(f"{store} cannot have presigned URLs: {cloud.why_no_urls}; use --data-access direct")
     return str(settings["store"])
 
 

@@ -136,6 +136,15 @@ def moto(scratch: Path) -> Iterator[int]:
         yield start_moto(servers)
 
 
+@pytest.fixture(scope="session")
+def emulators(scratch: Path) -> Iterator[object]:
+    """Those of the three clouds. A test that uses them has the marks in tests/clouds/emulators.py."""
+    from tests.clouds.emulators import Emulators
+
+    with Emulators(Path(tempfile.mkdtemp(dir=scratch))) as running:
+        yield running
+
+
 @pytest.fixture(scope="module")
 def cluster(scratch: Path) -> Iterator[Cluster]:
     """One server with a volume in a file:// store, mounted once; shared by the tests of a module."""

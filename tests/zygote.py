@@ -168,9 +168,9 @@ def serve(requests: socket.socket) -> None:
     import keelfs.cli.main
     import keelfs.fuseclient.mount
     import keelfs.metaserver.server
-    import keelfs.objects.s3
+    import keelfs.objects.cloud.connection  # but not obstore, which a forked process cannot use
 
-    assert all((keelfs.objects.s3, keelfs.fuseclient.mount, keelfs.metaserver.server, keelfs.cli.main.make_app()))
+    assert all((keelfs.objects.cloud.connection, keelfs.fuseclient.mount, keelfs.metaserver.server, keelfs.cli.main.make_app()))
     for package in map(importlib.import_module, _ON_DEMAND):
         for found in pkgutil.iter_modules(getattr(package, "__path__", ()), f"{package.__name__}."):
             importlib.import_module(found.name)

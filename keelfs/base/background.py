@@ -1,7 +1,7 @@
 """Starts a long-running command in the background and waits until it is ready.
 
 The parent runs the same command again in a new session with `--ready-fd`. The child writes one line into that pipe when it is
-ready, or the reason why it failed, and the parent returns. No fork without exec: the child of a process with gRPC or boto3
+ready, or the reason why it failed, and the parent returns. No fork without exec: the child of a process with gRPC or obstore
 threads would inherit locks that are never released.
 """
 

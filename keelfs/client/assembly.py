@@ -48,6 +48,7 @@ from keelfs.client.squash import Squash
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, store_errors
@@ -193,9 +194,8 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
 _LOCAL_ADVICE: Final = (
     "Clients use a file:// store directly, and its files are private. Run as the user who owns it, or keep the volume in S3"
 )
-_S3_ADVICE: Final = (
-    "Check that AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or your profile, are those of the volume's store. "
-    "Keys that only allow reading need a read-only client"
+_BUCKET_ADVICE: Final = (
+    "Check that the credentials ({}) are those of the volume's store. Keys that only allow reading need a read-only client"
 )
 
 
@@ -223,7 +223,8 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
         except NoCredentials:
             raise  # it has its own advice
         except ObjectDenied as error:
-            advice = _LOCAL_ADVICE if is_local(settings.mirror_store or settings.store_url) else _S3_ADVICE
+            url = settings.mirror_store or settings.store_url
+            advice = _LOCAL_ADVICE if is_local(url) else _BUCKET_ADVICE.format(Bucket.of(url).cloud.credentials)
             raise ObjectDenied(f"{str(error).rstrip('.')}. {advice}") from error
         if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
             try:

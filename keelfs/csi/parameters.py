@@ -144,7 +144,10 @@ class ClassParameters(MountSettings):
     directory: VolumePath = ""
     path_pattern: Annotated[str, AfterValidator(_pattern)] = "${pv.name}"
     reclaim: Literal["trash", "remove"] = "trash"
-    store: Annotated[str, _like(r"(s3|file)://[^\s@]{1,1024}", "write s3://BUCKET/PREFIX, without credentials")] = ""
+    store: Annotated[
+        str,
+        _like(r"(s3|gs|az|file)://[^\s@]{1,1024}", "write s3://BUCKET/PREFIX, or a gs:// or az:// URL, without credentials"),
+    ] = ""
     data_access: Literal["direct", "presigned"] = "direct"
     uid: Annotated[int, Field(ge=0, le=_ID_MAX)] = 0
     gid: Annotated[int, Field(ge=0, le=_ID_MAX)] = 0

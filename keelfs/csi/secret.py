@@ -32,7 +32,11 @@ if TYPE_CHECKING:
 
 VOLUME_KEY: Final = "volume.key"
 KEY_NAMESPACES: Final = "volume.key.namespaces"
-STORE_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
+_GOOGLE_KEY: Final = "GOOGLE_SERVICE_ACCOUNT_KEY"
+STORE_VARIABLES: Final = (
+    *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION"),
+    *("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_SAS_TOKEN", _GOOGLE_KEY),
+)
 _TLS_KEYS: Final = ("ca.crt", "tls.crt", "tls.key")
 _SERVERS_MAX: Final = 16
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
@@ -63,6 +67,7 @@ class Secret:
             servers = tuple(parse_address(part.strip()) for part in given["servers"].split(",")[:_SERVERS_MAX])
         except ClientError:
             raise _wrong("has a wrong value for servers; write host[:port],...") from None
+        given = {**given, _GOOGLE_KEY: "".join(given.get(_GOOGLE_KEY, "").splitlines())}  # JSON needs no line breaks
         variables = tuple((name, given[name].strip()) for name in STORE_VARIABLES if given.get(name))
         if wrong := [name for name, value in variables if not value.isprintable()]:  # a second line could run a command
             raise _wrong(f"has a line break or a control character in {wrong[0]}; remove it")

@@ -1,4 +1,4 @@
-"""The interface of an object store. Implementations: local_dir.py (file://), s3.py (s3://).
+"""The interface of an object store. Implementations: local_dir.py (file://), cloud/store.py (s3://, gs://, az://).
 
 All calls block and are made from worker threads. Keys are relative, '/'-separated ASCII without '.' or '..' parts. Objects
 are written once and never change. The contract suite in tests/contracts runs on every implementation.
@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple, Protocol, runtime_checkable
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from typing import Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
+T = TypeVar("T")
+
 #: Credentials for a store, as names and values of environment variables.
 Keys = tuple[tuple[str, str], ...]
+#: Names a file with such variables, which is read again when it changes.
+KEYS_VARIABLE: Final = "KEELFS_STORE_KEYS_FILE"
+#: True within `once`.
+caller_retries: Final = ContextVar("caller_retries", default=False)
 
 
 class ObjectStoreError(ClientError):
@@ -59,6 +66,10 @@ class ObjectDenied(ObjectStoreError):
 
 class NoCredentials(ObjectDenied):
     """This process has no credentials for the store."""
+
+
+class KeysRefused(ObjectDenied):
+    """The store does not accept the credentials: they are wrong, revoked or expired."""
 
 
 class UrlNeeded(ObjectDenied):
@@ -148,6 +159,15 @@ class InPlaceReads(Protocol):
 
     def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
         """Bytes of a block's payload, or None if its object is not a reference. Without `look`, only if that is known."""
+
+
+def once(call: Callable[[], T]) -> T:
+    """Make calls to stores without their own few retries, for a caller that retries until a deadline."""
+    before = caller_retries.set(True)
+    try:
+        return call()
+    finally:
+        caller_retries.reset(before)
 
 
 def probe(store: ObjectStore, reading: str) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote, urlsplit
 
+from keelfs.objects.cloud.bucket import CLOUDS, Bucket
 from keelfs.objects.object_store import Container, StoreUrlError
 
 if TYPE_CHECKING:
@@ -25,13 +26,13 @@ def _open_file(url: str, create: bool, keys: Keys) -> ObjectStore:
     return LocalDir(Path(unquote(parts.path)), create=create)
 
 
-def _open_s3(url: str, create: bool, keys: Keys) -> ObjectStore:
-    from keelfs.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
+def _open_bucket(url: str, create: bool, keys: Keys) -> ObjectStore:
+    from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
 
-    return S3Store(Bucket.of(url), keys=keys)
+    return CloudStore(Bucket.of(url), keys=keys)
 
 
-_KINDS: Final[dict[str, Callable[[str, bool, Keys], ObjectStore]]] = {"file": _open_file, "s3": _open_s3}
+_KINDS: Final[dict[str, Callable[[str, bool, Keys], ObjectStore]]] = {"file": _open_file, **dict.fromkeys(CLOUDS, _open_bucket)}
 
 
 def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore:

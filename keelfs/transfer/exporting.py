@@ -14,19 +14,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from keelfs.api.file_handle import FileHandle
+from keelfs.api.file_handle import PIECE_BYTES, FileHandle
+from keelfs.base.buffers import Buffer
 from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.foreign.sources import Sources, is_of_keelfs
-from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
 from keelfs.transfer.parallel import Start, Threads, completed, tasks
 from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
 from keelfs.transfer.tree import Tree, mtime_of
 
-#: Each has about a dozen parts in memory.
 _LARGE_AT_ONCE: Final = 2
+_PARTS_AT_ONCE: Final = 8  # of each; they are in memory
 _KINDS: Final = {
     stat.S_IFCHR: "a device",
     stat.S_IFBLK: "a device",
@@ -36,30 +37,24 @@ _KINDS: Final = {
 
 
 class _Contents:
-    """Reads an open file from start to end, and fails if it changes meanwhile. `attr`: after it was opened."""
+    """Reads an open file, and fails if it changes meanwhile. `attr`: after it was opened."""
 
     def __init__(self, tree: Tree, file: FileHandle, attr: Attr, advance: Callable[[int], None]) -> None:
-        self._is_abandoned = False
         self._tree = tree
         self._file = file
         self._fields = attr.fields
         self._advance = advance
-        self._offset = 0
 
-    def abandon(self) -> None:
-        """Make the next read fail. The transfer manager then aborts its upload."""
-        self._is_abandoned = True
-
-    async def read(self, length: int) -> bytes:
-        if self._is_abandoned:
-            raise Skipped("the export was interrupted")
-        length = min(length, self._fields.size - self._offset)
-        data = await self._file.read(self._offset, length)
-        if len(data) != length or (await self._tree.attributes(self._file)).fields.data_version != self._fields.data_version:
+    async def read(self, offset: int, length: int) -> list[Buffer]:
+        """Views of the client's buffers: joining them would copy every byte."""
+        end, pieces = min(offset + length, self._fields.size), list[Buffer]()
+        for at in range(offset, end, PIECE_BYTES):
+            pieces += await self._file.read_once(at, min(PIECE_BYTES, end - at))
+        now = (await self._tree.attributes(self._file)).fields
+        if sum(map(len, pieces)) != end - offset or now.data_version != self._fields.data_version:
             raise Skipped("the file changed during the export")
-        self._offset += length
-        self._advance(length)
-        return data
+        self._advance(end - offset)
+        return pieces
 
 
 class Export:
@@ -135,7 +130,7 @@ class Export:
         if self._was_empty:
             return False
         try:
-            found = await self._threads.run_with_retries(partial(self._bucket.head, key))
+            found = await self._threads.run(partial(self._bucket.head, key))
         except ObjectMissing:
             return False
         if (found.size, found.mtime_ns) == (attr.fields.size, mtime_of(attr)):
@@ -152,19 +147,27 @@ class Export:
             attr = await self._tree.attributes(file)
             contents, size = _Contents(self._tree, file, attr, self._report.advance), attr.fields.size
             if size <= uploads.PART_BYTES:
-                await self._threads.run_with_retries(
-                    partial(uploads.put, self._bucket, key, await contents.read(size), mtime_of(attr))
-                )
+                await self._threads.run(partial(uploads.put, self._bucket, key, await contents.read(0, size), mtime_of(attr)))
             else:
                 async with self._large:
                     await self._upload_in_parts(key, contents, size, mtime_of(attr))
         return size
 
     async def _upload_in_parts(self, key: str, contents: _Contents, size: int, mtime_ns: int) -> None:
-        loop = asyncio.get_running_loop()
+        part_bytes = max(uploads.PART_BYTES, -(-size // uploads.PARTS_MAX))
+        receipts: dict[int, str] = {}
 
-        def read(length: int) -> bytes:
-            return asyncio.run_coroutine_threadsafe(contents.read(length), loop).result()
+        async def add(number: int, data: list[Buffer]) -> None:
+            receipts[number] = await completed(self._threads.run(partial(upload.add, number, data)))  # before any abort
 
-        upload = self._threads.run(partial(uploads.put_in_parts, self._bucket, key, read, size, mtime_ns))
-        await completed(upload, contents.abandon)
+        beginning = self._threads.run(partial(uploads.begin, self._bucket, key, mtime_ns))
+        try:
+            upload = await completed(beginning)
+            async with tasks(asyncio.Semaphore(_PARTS_AT_ONCE)) as start:
+                for number, offset in enumerate(range(0, size, part_bytes), 1):
+                    await start(partial(add, number, await contents.read(offset, part_bytes)))
+            await completed(self._threads.run(partial(upload.finish, [receipts[number] for number in sorted(receipts)])))
+        except BaseException:
+            with contextlib.suppress(ObjectStoreError):  # the next export of the key aborts it
+                await completed(self._threads.run((await beginning).abort))
+            raise

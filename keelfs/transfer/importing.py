@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.api.file_handle import FileHandle
+from keelfs.base.buffers import Buffer
 from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
 from keelfs.objects.object_store import ObjectMissing
@@ -81,7 +82,7 @@ class Import:
         if is_empty and self._prefix:
             key = self._prefix.removesuffix("/")
             try:
-                found = await self._threads.run_with_retries(partial(self._bucket.head, key))
+                found = await self._threads.run(partial(self._bucket.head, key))
             except ObjectMissing:
                 return
             self._prefix = key[: key.rfind("/") + 1]
@@ -151,12 +152,12 @@ class Import:
         return mtime_of(existing) == found.mtime_ns or mtime_of(existing) == await self._stated_time(found)
 
     async def _stated_time(self, found: Foreign) -> int:
-        return (await self._threads.run_with_retries(partial(self._bucket.head, found.key))).mtime_ns
+        return (await self._threads.run(partial(self._bucket.head, found.key))).mtime_ns
 
-    async def _fetch(self, found: Foreign, offset: int) -> tuple[bytes, Foreign]:
+    async def _fetch(self, found: Foreign, offset: int) -> tuple[Buffer, Foreign]:
         """One part of an object, and the object that it is from."""
         length = min(PART_BYTES, found.size - offset)
-        data, seen = await self._threads.run_with_retries(partial(self._bucket.read, found.key, found.etag, "", offset, length))
+        data, seen = await self._threads.run(partial(self._bucket.read, found.key, found.etag, "", offset, length))
         if seen.size != found.size:
             raise Skipped(_REPLACED)
         self._report.advance(length)

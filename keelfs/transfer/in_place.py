@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.objects.block import BlockId
+from keelfs.objects.cloud.bucket import OFFLINE
 from keelfs.objects.foreign import reference
 from keelfs.objects.foreign.bucket import ObjectChanged
 from keelfs.objects.foreign.reference import Reference
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
     from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.session.slice_service import MetaSliceService
+    from keelfs.objects.cloud.bucket import Bucket
     from keelfs.objects.foreign.bucket import Foreign
     from keelfs.objects.volume_settings import VolumeSettings
     from keelfs.transfer.parallel import Threads
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
 BYTES_MIN: Final = 1 << 20
 _ANOTHER: Final = "the volume's source has another object"
-_ARCHIVES: Final = frozenset({"GLACIER", "GLACIER_IR", "DEEP_ARCHIVE"})
+_ARCHIVES: Final = OFFLINE | {"GLACIER_IR", "ARCHIVE"}
 _LONGEST_BLOCK: Final = BlockId("u" * 64, 1 << 48, 1024, CHUNK_BYTES)
 
 
@@ -48,7 +50,7 @@ class InPlace:
 
     def __init__(
         self,
-        bucket: str,
+        bucket: Bucket,
         volume: str,
         settings: VolumeSettings,
         store: VolumeStore,
@@ -66,7 +68,7 @@ class InPlace:
         """The object, or why it must be copied. Raises ObjectStoreError after temporary errors."""
         if why := self._why_not(found):
             return why
-        return await self._threads.run_with_retries(partial(self._pin, found))
+        return await self._threads.run(partial(self._pin, found))
 
     def _why_not(self, found: Foreign) -> str:
         objections = {
@@ -76,13 +78,13 @@ class InPlace:
             "in an archive class": found.storage_class in _ARCHIVES,
             "no ETag identifies the contents": not found.etag,
             "the key is ambiguous, or that of a volume's object": not is_followed(found.key),
-            NO_SOURCE: self._store.sources.covering(self._bucket, found.key) is None,
+            NO_SOURCE: self._store.sources.covering(self._bucket.bucket, found.key, self._bucket.scheme) is None,
         }
         return next((why for why, holds in objections.items() if holds), "")
 
     def _pin(self, found: Foreign) -> Pinned | str:
         """Read the last byte as a mount would: at the source's endpoint, with the credentials for the volume's store."""
-        pin, last = Reference(self._bucket, found.key, found.etag, ""), found.size - 1
+        pin, last = Reference(self._bucket.bucket, found.key, found.etag, "", 0, self._bucket.scheme), found.size - 1
         try:
             _, seen = self._store.sources.read(pin, last, 1)
             if seen.version:
@@ -107,7 +109,7 @@ class InPlace:
 
         async def chunk(offset: int) -> None:
             number, size = await self._service.new_slice_id(), min(CHUNK_BYTES, pinned.size - offset)
-            await self._threads.run_with_retries(partial(self._put, pinned.reference._replace(offset=offset), number, size))
+            await self._threads.run(partial(self._put, pinned.reference._replace(offset=offset), number, size))
             whole = NewSlice(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
             await completed(self._service.commit(ino, [whole], 0, False))
             self._service.settled(number)

@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from keelfs.client.files.namespace import NAME_MAX
-from keelfs.objects.s3 import Bucket
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.stores import is_local
 from keelfs.transfer.report import Skipped
 

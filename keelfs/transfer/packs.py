@@ -12,6 +12,7 @@ from itertools import accumulate
 from typing import Final
 
 from keelfs.api.file_handle import FileHandle
+from keelfs.base.buffers import Buffer, joined
 from keelfs.transfer.parallel import completed
 from keelfs.transfer.tree import Tree
 
@@ -24,7 +25,7 @@ class _Pack:
     """Its task waits for more files, and then stores them. `directory`: one in which the user may create a file."""
 
     def __init__(self, tree: Tree, directory: int) -> None:
-        self.files: list[tuple[FileHandle, bytes]] = []
+        self.files: list[tuple[FileHandle, Buffer]] = []
         self.size = 0
         self.is_closed = asyncio.Event()
         self.stored = asyncio.create_task(self._store(tree, directory))
@@ -35,7 +36,7 @@ class _Pack:
                 await self.is_closed.wait()
         self.is_closed.set()
         with await tree.unnamed(directory, 0o600) as whole:
-            await whole.write(0, b"".join([data for _, data in self.files]))
+            await whole.write(0, joined([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)
             sharing = [tree.share(whole, at, len(data), file) for (file, data), at in zip(self.files, offsets, strict=False)]
             for error in filter(None, await asyncio.gather(*sharing, return_exceptions=True)):
@@ -54,7 +55,7 @@ class Packs:
     def takes(self, size: int) -> bool:
         return self._inline_bytes < size <= min(FILE_BYTES_MAX, self._block_bytes // 4)
 
-    async def fill(self, file: FileHandle, data: bytes, directory: int) -> None:
+    async def fill(self, file: FileHandle, data: Buffer, directory: int) -> None:
         """Give an empty file in this directory its data. Raises FsError, for all files of a pack."""
         pack = self._open
         if pack is not None and (pack.size + len(data) > self._block_bytes or len(pack.files) == FILES_MAX):

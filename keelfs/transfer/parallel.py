@@ -4,20 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeVar
-
-from keelfs.base.retry import RetryPolicy
-from keelfs.objects.object_store import ObjectStoreError
+from typing import Any, TypeVar
 
 Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], Awaitable[asyncio.Task[None]]]
 
 T = TypeVar("T")
-
-_RETRY: Final = RetryPolicy(0.5, 8.0, growth=4.0)
-_RETRIES: Final = 3
 
 
 @contextlib.asynccontextmanager
@@ -42,40 +35,24 @@ async def tasks(slots: asyncio.Semaphore) -> AsyncIterator[Start]:
         raise errors.exceptions[0] from None
 
 
-async def completed(work: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
+async def completed(work: Awaitable[T]) -> T:
     """Wait for work that must not be cancelled. A cancellation of the caller takes effect when the work has ended."""
     future = asyncio.ensure_future(work)
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
-        on_cancel()
         await asyncio.shield(asyncio.gather(future, return_exceptions=True))
         raise
 
 
 class Threads:
-    """For the calls to object stores."""
+    """For the calls to object stores, which make their own retries."""
 
     def __init__(self, count: int) -> None:
         self._pool = ThreadPoolExecutor(count, "transfer")
 
     def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._pool, call)
-
-    def run_with_retries(self, call: Callable[[], T]) -> asyncio.Future[T]:
-        """Like `run`, but repeats the call after temporary errors."""
-
-        def repeat() -> T:
-            for retries in range(_RETRIES):
-                try:
-                    return call()
-                except ObjectStoreError as error:
-                    if not error.transient:
-                        raise
-                time.sleep(_RETRY.delay_s(retries))
-            return call()
-
-        return self.run(repeat)
 
     def close(self) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)

@@ -22,7 +22,7 @@ _FATAL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 @dataclass(frozen=True, slots=True)
 class TransferOptions:
-    bucket: str  # an s3:// URL
+    bucket: str  # its URL
     path: str  # a keel:// URL, or a path on a mount
     exports: bool
     profile: str = ""

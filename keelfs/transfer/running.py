@@ -8,7 +8,6 @@ import errno
 import os
 import signal
 from dataclasses import replace
-from typing import Final
 
 from keelfs.api.client import Client, top_of_grant
 from keelfs.api.options import Config
@@ -19,9 +18,9 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import located, settings_for, volume_path
+from keelfs.objects.cloud.bucket import CLOUDS, Bucket
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import ObjectStoreError, store_errors
-from keelfs.objects.s3 import Bucket
 from keelfs.transfer.exporting import Export
 from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
@@ -31,18 +30,17 @@ from keelfs.transfer.parallel import Threads
 from keelfs.transfer.report import Report, TransferOptions, explained
 from keelfs.transfer.tree import Tree
 
-#: Of one request. The parts of an upload have no other retries.
-_ATTEMPTS: Final = 4
-
 
 def run(options: TransferOptions, report: Report) -> None:
     """Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
-    if not options.bucket.startswith("s3://"):
+    if options.bucket.partition("://")[0] not in CLOUDS:
         advice = "check the order of the arguments. To copy local files, use a mount or fsspec's put and get"
-        raise ClientError(f"the bucket must be an s3:// URL; {advice}", exit_code=ExitCode.USAGE)
+        raise ClientError(f"the bucket must be an s3://, gs:// or az:// URL; {advice}", exit_code=ExitCode.USAGE)
     with store_errors("the bucket does not work"):
-        bucket = ForeignBucket(Bucket.of(options.bucket), profile=options.profile, attempts=_ATTEMPTS)
+        bucket = ForeignBucket(Bucket.of(options.bucket), profile=options.profile)
     with contextlib.closing(bucket), contextlib.closing(Threads(2 * options.jobs)) as threads:
+        with store_errors("the bucket does not work"):
+            bucket.connection.login()
         try:
             asyncio.run(_connect_and_run(_config(options), bucket, threads, options, report))
         except asyncio.CancelledError:
@@ -88,7 +86,7 @@ async def _connect_and_run(
             return
         if not client.meta.terms.read_write:
             raise ClientError("an import needs a read-write grant", exit_code=ExitCode.DENIED)
-        in_place = InPlace(bucket.place.bucket, top.volume, settings, store, MetaSliceService(client.meta), threads)
+        in_place = InPlace(bucket.place, top.volume, settings, store, MetaSliceService(client.meta), threads)
         packs = Packs(tree, settings.block_bytes, settings.inline_bytes)
         await Import(bucket, tree, in_place, packs, own, threads, options, report).run(path)
     finally:

@@ -1,56 +1,107 @@
-"""Writes plain objects. boto3's transfer manager uploads large ones in parts, and aborts the upload after an error."""
+"""Writes plain objects, large ones in parts. All calls block, make their own retries, and raise ObjectStoreError."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+import base64
+import contextlib
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Protocol
+from xml.etree.ElementTree import Element
+from xml.sax.saxutils import escape
 
-from boto3.s3.transfer import TransferConfig
-
-from keelfs.objects.foreign.bucket import MTIME, ForeignBucket, mtime_text
+from keelfs.base.buffers import Buffer
+from keelfs.objects.cloud.account import Request
+from keelfs.objects.cloud.listing import document
+from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing
-from keelfs.objects.s3 import s3_errors
 
 PART_BYTES: Final = 8 << 20
-_PARTS_MAX: Final = 10_000  # of one upload
-_PARTS_AT_ONCE: Final = 8
+PARTS_MAX: Final = 10_000  # of one upload
 
 
-class _Stream:
-    """A file that cannot seek, so the transfer manager reads it once and in order."""
+class Upload(Protocol):
+    """An object that appears when `finish` succeeds."""
 
-    def __init__(self, read: Callable[[int], bytes]) -> None:
-        self.read = read
+    def add(self, number: int, data: Sequence[Buffer]) -> str:
+        """Send a part; the first has the number 1. Returns its receipt. Thread-safe."""
 
-    def close(self) -> None:
+    def finish(self, receipts: Sequence[str]) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+class _Multipart:
+    """Of S3 and Google Cloud Storage."""
+
+    def __init__(self, bucket: ForeignBucket, key: str, mtime_ns: int) -> None:
+        self._connection = bucket.connection
+        self._key = key
+        self._doing = f"write {bucket.name(key)}"
+        self._abort_earlier()
+        begin = Request("POST", key, {"uploads": ""}, bucket.upload_headers(mtime_ns))
+        self._id = self._ask(begin, "InitiateMultipartUploadResult").findtext("UploadId", "")
+
+    def add(self, number: int, data: Sequence[Buffer]) -> str:
+        request = Request("PUT", self._key, {"partNumber": str(number), "uploadId": self._id}, body=data)
+        return self._connection.ask(request, self._doing).headers.get("etag", "")
+
+    def finish(self, receipts: Sequence[str]) -> None:
+        parts = (f"<Part><PartNumber>{at}</PartNumber><ETag>{escape(one)}</ETag></Part>" for at, one in enumerate(receipts, 1))
+        body = f"<CompleteMultipartUpload>{''.join(parts)}</CompleteMultipartUpload>".encode()
+        request = Request("POST", self._key, {"uploadId": self._id}, {"content-type": "application/xml"}, [body])
+        self._ask(request, "CompleteMultipartUploadResult")
+
+    def abort(self) -> None:
+        self._abort(self._id)
+
+    def _abort(self, upload: str) -> None:
+        with contextlib.suppress(ObjectMissing):
+            self._connection.ask(Request("DELETE", self._key, {"uploadId": upload}), self._doing, self._key)
+
+    def _abort_earlier(self) -> None:
+        """Remove the parts that a killed export has left. MinIO lists the uploads of one key, but not those of a prefix."""
+        with contextlib.suppress(ObjectDenied):  # credentials that may only write are enough for an export
+            request = Request("GET", query={"uploads": "", "prefix": self._key})
+            for upload in self._ask(request, "ListMultipartUploadsResult").iterfind("Upload"):
+                if upload.findtext("Key") == self._key:
+                    self._abort(upload.findtext("UploadId", ""))
+
+    def _ask(self, request: Request, root: str) -> Element:
+        return self._connection.retried(lambda: document(self._connection.send(request, self._doing), root, self._doing))
+
+
+class _Blocks:
+    """Of Azure. It drops the blocks that are not used when the object is written next, or after a week."""
+
+    def __init__(self, bucket: ForeignBucket, key: str, mtime_ns: int) -> None:
+        self._connection = bucket.connection
+        self._key = key
+        self._doing = f"write {bucket.name(key)}"
+        self._headers = bucket.upload_headers(mtime_ns)
+        self._id = secrets.token_hex(8)  # two exports of one key must not mix their blocks
+
+    def add(self, number: int, data: Sequence[Buffer]) -> str:
+        receipt = base64.b64encode(f"{self._id}{number:05}".encode()).decode()
+        scope = {name: value for name, value in self._headers.items() if name == "x-ms-encryption-scope"}
+        self._connection.ask(Request("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._doing)
+        return receipt
+
+    def finish(self, receipts: Sequence[str]) -> None:
+        blocks = "".join(f"<Latest>{one}</Latest>" for one in receipts)
+        body = f'<?xml version="1.0" encoding="utf-8"?><BlockList>{blocks}</BlockList>'
+        self._connection.ask(Request("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()]), self._doing)
+
+    def abort(self) -> None:
         pass
 
 
-def put(bucket: ForeignBucket, key: str, data: bytes, mtime_ns: int) -> None:
-    """Raises ObjectStoreError."""
-    with s3_errors(f"write {bucket.name(key)}"):
-        bucket.client.put_object(Bucket=bucket.place.bucket, Key=key, Body=data, Metadata={MTIME: mtime_text(mtime_ns)})
+_UPLOADS: Final[Mapping[str, Callable[[ForeignBucket, str, int], Upload]]] = {"s3": _Multipart, "gs": _Multipart, "az": _Blocks}
 
 
-def put_in_parts(bucket: ForeignBucket, key: str, read: Callable[[int], bytes], size: int, mtime_ns: int) -> None:
-    """Upload what `read` returns until it is empty. Raises ObjectStoreError, and the errors of `read`."""
-    _abort_earlier(bucket, key)
-    part_bytes = max(PART_BYTES, -(-size // _PARTS_MAX))
-    config = TransferConfig(PART_BYTES, _PARTS_AT_ONCE, part_bytes, preferred_transfer_client="classic")
-    stream: Any = _Stream(read)
-    with s3_errors(f"write {bucket.name(key)}"):
-        bucket.client.upload_fileobj(
-            stream, bucket.place.bucket, key, {"Metadata": {MTIME: mtime_text(mtime_ns)}}, Config=config
-        )
+def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int) -> None:
+    bucket.connection.ask(Request("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), f"write {bucket.name(key)}")
 
 
-def _abort_earlier(bucket: ForeignBucket, key: str) -> None:
-    """Remove the parts that a killed export has left. MinIO lists the uploads of one key, but not those of a prefix."""
-    client, name = bucket.client, bucket.place.bucket
-    try:
-        with s3_errors(f"abort earlier uploads of {bucket.name(key)}", key):
-            for upload in client.list_multipart_uploads(Bucket=name, Prefix=key).get("Uploads", ()):
-                if upload["Key"] == key:
-                    client.abort_multipart_upload(Bucket=name, Key=key, UploadId=upload["UploadId"])
-    except (ObjectDenied, ObjectMissing):
-        pass  # credentials that may only write are enough for an export
+def begin(bucket: ForeignBucket, key: str, mtime_ns: int) -> Upload:
+    return _UPLOADS[bucket.place.scheme](bucket, key, mtime_ns)

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
 import grpc
 import pytest
@@ -39,11 +39,11 @@ from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.admin.dumps import beginning
 from keelfs.objects import block, ownership
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectStoreError
-from keelfs.objects.s3 import Bucket, S3Store
-from keelfs.objects.signing import put_headers
 from keelfs.protos import admin_pb2, dump_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
@@ -57,6 +57,8 @@ from tests.waiting import until
 BLOCK = 64 << 10
 REAL_PORT = os.environ.get("KEELFS_TEST_S3_PORT")
 with_faults = pytest.mark.skipif(bool(REAL_PORT), reason="a real server injects no faults")
+
+put_headers = Bucket.of("s3://any").put_headers
 
 
 def send(method: str, url: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> tuple[int, bytes]:
@@ -76,7 +78,7 @@ class Scene:
 
     async def build(self, site: Site, url: str, stack: AsyncExitStack, **more: object) -> Scene:
         self.site, self.stack, self.now_s = site, stack, 0.0
-        self.store = stack.enter_context(closing(S3Store(Bucket.of(url))))
+        self.store = stack.enter_context(closing(CloudStore(Bucket.of(url))))
         self.store.make()
         volume = await site.admin.make_volume(store=url, data_access="presigned", block_bytes=BLOCK, inline_bytes=0, **more)
         self.uuid = json.loads(volume.settings_json)["uuid"]
@@ -140,7 +142,7 @@ async def scene(tmp_path: Path, s3: StrictBucket, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("options", ["", "&endpoint=https://s3.example:443/base"])
 def test_botocore_signs_the_same(s3: StrictBucket, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
-    with closing(S3Store(Bucket.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
+    with closing(CloudStore(Bucket.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
         url = store.signer().url("PUT", "vol/1_0_5", put_headers(5), time.time())
     assert urlsplit(url).path == ("/base/bucket" if options else "") + "/%C3%A4%20b/vol/1_0_5"
     assert dict(parse_qsl(urlsplit(url).query))["X-Amz-Security-Token"] == "a/b+c="
@@ -193,7 +195,8 @@ async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
     [urls] = (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=6))).urls
     get, put, body = urls.get[0], urls.put[0], bytes(block.object_bytes(6))
     headers = put_headers(len(body))
-    assert send("PUT", put, body, headers | {"x-amz-copy-source": scene.store.path(secret)})[0] in (400, 403, 412)
+    source = quote(f"/{scene.store.bucket.bucket}/{scene.store.bucket.prefix}{secret}")
+    assert send("PUT", put, body, headers | {"x-amz-copy-source": source})[0] in (400, 403, 412)
     assert send("PUT", put, body + b"x", put_headers(len(body) + 1))[0] == 403
     assert send("PUT", put, body, headers)[0] == 200
     other = b"x" * len(body)
@@ -331,7 +334,8 @@ async def test_settings_that_cannot_work_are_refused(scene: Scene, s3: StrictBuc
                 await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
 
     await refuses("direct or presigned", data_access="other")
-    await refuses("need s3:// stores", store="file:///objects")
+    await refuses("need s3:// or gs:// stores", store="file:///objects")
+    await refuses("cannot limit the size of an upload", store="az://container?account=name")
     for s3.flaw in ("replace", "copy"):
         await refuses(f"lets a presigned upload {s3.flaw}", data_access="presigned")
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")

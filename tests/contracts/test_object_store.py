@@ -13,7 +13,9 @@ from memory_store import MemoryStore
 from keelfs.objects.layout import ObjectNames
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectMissing, ObjectStore
+from keelfs.objects.stores import open_store
 from keelfs.objects.tiered_store import Tier, TieredStore
+from tests.clouds.emulators import EMULATED
 
 _buckets = itertools.count()
 
@@ -23,7 +25,7 @@ def s3_endpoint(moto: int) -> str:
     return f"http://127.0.0.1:{moto}"
 
 
-@pytest.fixture(params=["memory", "local", "s3", "tiered"])
+@pytest.fixture(params=["memory", "local", "s3", "tiered", *EMULATED])
 def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectStore]:
     made: ObjectStore
     if request.param == "memory":
@@ -33,16 +35,17 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     elif request.param == "tiered":
         target, source = Tier("target:", MemoryStore), Tier("source:", MemoryStore)
         made = TieredStore(target, source, primary=source, block_of=ObjectNames("v").block)
-    else:
+    elif request.param == "s3":
         made = _s3_store(request.getfixturevalue("s3_endpoint"), monkeypatch)
+    else:
+        made = open_store(request.getfixturevalue("emulators").new_bucket(request.param, monkeypatch))
+        made.probe()  # as a mount does; obstore takes over after the first request
     yield made
     made.close()
 
 
 def _s3_store(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
     import boto3
-
-    from keelfs.objects.stores import open_store
 
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "a test")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "a secret")
@@ -70,6 +73,16 @@ def test_ranges(store: ObjectStore) -> None:
     assert store.get("v/x", -500, 500) == bytes(range(100))
     with pytest.raises(ValueError, match="range"):
         store.get("v/x", 5, -1)
+
+
+def test_an_empty_object(store: ObjectStore) -> None:
+    store.put("v/empty", [])
+    assert (store.size("v/empty"), store.get("v/empty"), store.get("v/empty", 0, 5), store.get("v/empty", -5)) == (
+        0,
+        b"",
+        b"",
+        b"",
+    )
 
 
 def test_a_missing_object_is_named(store: ObjectStore) -> None:

@@ -1,27 +1,22 @@
-"""Store URLs, and what the two kinds of store do each in its own way."""
+"""Store URLs, and what a directory does in its own way. tests/clouds has the same for buckets."""
 
 from __future__ import annotations
 
 import errno
 import os
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-import boto3
 import pytest
-from botocore.exceptions import ClientError, EndpointConnectionError, NoCredentialsError
 
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import (
-    NoCredentials,
     ObjectDenied,
     ObjectMissing,
     ObjectStoreError,
     ObjectStoreFull,
     StoreUrlError,
 )
-from keelfs.objects.s3 import Bucket, S3Store
 from keelfs.objects.stores import is_local, open_store
 
 
@@ -41,6 +36,14 @@ def test_bucket_of_url() -> None:
         "s3://b/x?endpoint=http://k:s@h",
         "s3://b/x?path_style=yes",
         "s3://b/x?secret_key=hunter2",
+        "s3://b?sse=yes",
+        "s3://b?sse=AES256&kms_key=k",
+        "s3://b?storage_class=GLACIER",
+        "s3://b?storage_class=a%0d%0ab",
+        "gs://b?sse=AES256",
+        "az://container",
+        "az://container?account=evil.example/",
+        "az://container?account=name&sig=hunter2",
         "ftp://x/y",
         "relative/path",
         "file://host/path",
@@ -203,100 +206,3 @@ def test_objects_are_private(tmp_path: Path) -> None:
     store.put("v/x", [b"x"])
     assert (tmp_path / "objects" / "v" / "x").stat().st_mode & 0o077 == 0
     assert (tmp_path / "objects" / "v").stat().st_mode & 0o077 == 0
-
-
-# a bucket
-
-
-@pytest.fixture
-def client(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Takes the place of boto3's client: a test adds the methods that it expects to be called."""
-    made = SimpleNamespace()
-    monkeypatch.setattr(boto3.session.Session, "client", lambda *_, **__: made)
-    return made
-
-
-@pytest.fixture
-def s3(monkeypatch: pytest.MonkeyPatch) -> S3Store:
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "a test")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "a secret")
-    return S3Store(Bucket.of("s3://b/p?endpoint=http://127.0.0.1:9&region=us-east-1"))
-
-
-def _answer(code: str, status: int) -> ClientError:
-    return ClientError({"Error": {"Code": code, "Message": "m"}, "ResponseMetadata": {"HTTPStatusCode": status}}, "op")  # type: ignore[typeddict-item]
-
-
-@pytest.mark.parametrize(
-    ("error", "kind", "transient"),
-    [
-        (_answer("NoSuchKey", 404), ObjectMissing, False),
-        (_answer("NoSuchBucket", 404), ObjectStoreError, False),
-        (_answer("AccessDenied", 403), ObjectDenied, False),
-        (_answer("SomethingNew", 403), ObjectDenied, False),
-        (_answer("SlowDown", 503), ObjectStoreError, True),
-        (_answer("SomethingNew", 500), ObjectStoreError, True),
-        (_answer("SomethingNew", 400), ObjectStoreError, False),
-        (_answer("QuotaExceeded", 403), ObjectStoreFull, False),
-        (EndpointConnectionError(endpoint_url="http://x"), ObjectStoreError, True),
-        (NoCredentialsError(), NoCredentials, False),
-    ],
-)
-def test_answers_are_translated(
-    client: SimpleNamespace, s3: S3Store, error: Exception, kind: type[ObjectStoreError], transient: bool
-) -> None:
-    def fail(**_: object) -> Any:
-        raise error
-
-    client.get_object = fail
-    with pytest.raises(ObjectStoreError) as caught:
-        s3.get("v/x")
-    assert type(caught.value) is kind
-    assert caught.value.transient is transient
-    assert "a secret" not in str(caught.value)
-
-
-def test_a_store_that_is_not_there_is_transient(s3: S3Store) -> None:
-    with pytest.raises(ObjectStoreError) as caught:
-        s3.get("v/x")
-    assert caught.value.transient
-
-
-def test_delete_falls_back_to_single_deletes(client: SimpleNamespace, s3: S3Store) -> None:
-    deleted: list[str] = []
-
-    def refuse(**_: object) -> Any:
-        raise _answer("NotImplemented", 501)
-
-    client.delete_objects = refuse
-    client.delete_object = lambda **asked: deleted.append(asked["Key"])
-    s3.delete(["v/a", "v/b"])
-    assert deleted == ["p/v/a", "p/v/b"]
-
-
-def test_deletes_that_failed_are_tried_one_by_one(client: SimpleNamespace, s3: S3Store) -> None:
-    client.delete_objects = lambda **_: {"Errors": [{"Key": "p/v/b", "Code": "InternalError"}]}
-
-    def fail(**_: object) -> Any:
-        raise _answer("AccessDenied", 403)
-
-    client.delete_object = fail
-    with pytest.raises(ObjectDenied):
-        s3.delete(["v/a", "v/b"])
-
-
-def test_a_server_that_ignores_ranges(client: SimpleNamespace, s3: S3Store) -> None:
-    class Body:
-        def __enter__(self) -> Body:
-            return self
-
-        def __exit__(self, *_: object) -> None: ...
-
-        def read(self) -> bytes:
-            return b"0123456789"
-
-    client.get_object = lambda **_: {"ContentLength": 10, "Body": Body()}
-    assert s3.get("v/x", 2, 3) == b"234"
-    assert s3.get("v/x", 8) == b"89"
-    assert s3.get("v/x", 8, 10) == b"89"
-    assert s3.get("v/x", 0, 10) == b"0123456789"

@@ -13,7 +13,8 @@ from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Transfer
 from keelfs.core.access.grant import Mode
-from keelfs.objects.s3 import Bucket, S3Store
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.store import CloudStore
 from keelfs.protos import meta_pb2 as pb
 from tests.access.samples import mkdir
 from tests.access.strict_s3 import strict_s3
@@ -39,7 +40,7 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
         monkeypatch.setenv(name, value)
     with strict_s3() as bucket:
         url = f"s3://bucket/data?endpoint=http://127.0.0.1:{bucket.port}"
-        with closing(S3Store(Bucket.of(url))) as store:
+        with closing(CloudStore(Bucket.of(url))) as store:
             store.make()
         async with staged(home, tls=True, store=url, data_access=access) as scene:
             admin = await scene.served.peer()

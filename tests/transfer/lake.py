@@ -6,8 +6,10 @@ import uuid
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from keelfs.objects.s3 import Bucket, connect
-from tests.integration.object_servers import CREDENTIALS
+import boto3
+from botocore.config import Config
+
+from tests.integration.object_servers import KEY, SECRET
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
@@ -21,8 +23,9 @@ class Lake:
     def __init__(self, port: int, through: int = 0) -> None:
         self.name = f"lake-{uuid.uuid4().hex[:12]}"
         self._port = through or port
-        place = Bucket.of(f"s3://{self.name}?endpoint=http://127.0.0.1:{port}")
-        self.s3: S3Client = connect(place, keys=tuple(CREDENTIALS.items()))[1]
+        config = Config(request_checksum_calculation="when_required", response_checksum_validation="when_required")
+        session = boto3.session.Session(KEY, SECRET, region_name="us-east-1")
+        self.s3: S3Client = session.client("s3", endpoint_url=f"http://127.0.0.1:{port}", config=config)
         self.s3.create_bucket(Bucket=self.name)
 
     def url(self, prefix: str = "") -> str:

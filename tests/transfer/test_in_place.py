@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from keelfs.client.data.volume_store import VolumeStore
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.foreign.bucket import ForeignBucket
-from keelfs.objects.s3 import Bucket
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.parallel import Threads
@@ -39,7 +39,7 @@ def decide(lake: Lake, store: VolumeStore) -> Iterator[Decide]:
 
     def run(settings: dict[str, Any] | None = None, **listed: Any) -> Pinned | str:
         (found,) = next(bucket.pages())
-        in_place = InPlace(lake.name, "v", replace(VolumeSettings(""), **settings or {}), store, unused, threads)
+        in_place = InPlace(bucket.place, "v", replace(VolumeSettings(""), **settings or {}), store, unused, threads)
         return asyncio.run(in_place.decide(found._replace(**listed)))
 
     lake.put("open/a", DATA, mtime="-1.25")

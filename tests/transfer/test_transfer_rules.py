@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 from contextlib import closing, nullcontext
-from datetime import UTC, datetime
+from email.utils import formatdate
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -18,9 +17,10 @@ from hypothesis import strategies as st
 from keelfs.base.errors import FsError
 from keelfs.core.data import sources
 from keelfs.core.entry import SetVolume
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.http import Answer
 from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
 from keelfs.objects.layout import Origin
-from keelfs.objects.s3 import Bucket
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.transfer import importing
 from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
@@ -120,16 +120,18 @@ def test_a_failed_task_cancels_the_others_and_frees_their_slots() -> None:
 @pytest.mark.parametrize(("seconds", "why"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")])
 def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], why: str) -> None:
     """`seconds`: the Last-Modified of each part, or 0 for none."""
-    size, client, tree, report = len(seconds), mock.Mock(), mock.create_autospec(Tree, instance=True), Report()
-    client.get_paginator().paginate.return_value = [{"Contents": [{"Key": "a", "Size": size}]}]
-    client.get_object.side_effect = [
-        {"Body": io.BytesIO(b"x"), "ContentLength": 1, "ContentRange": f"bytes {at}-{at}/{size}", "Metadata": {"mtime": "1"}}
-        | ({"LastModified": datetime.fromtimestamp(second, UTC)} if second else {})
-        for at, second in enumerate(seconds)
+    size, tree, report = len(seconds), mock.create_autospec(Tree, instance=True), Report()
+    answers = [
+        Answer(200, {}, b"<ListBucketResult><Contents><Key>a</Key><Size>%d</Size></Contents></ListBucketResult>" % size, None)
     ]
+    for at, second in enumerate(seconds):
+        headers = {"content-range": f"bytes {at}-{at}/{size}", "x-amz-meta-mtime": "1"}
+        answers.append(
+            Answer(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
+        )
     tree.find.return_value, tree.unnamed.return_value = None, nullcontext(mock.AsyncMock())
-    with mock.patch("keelfs.objects.foreign.bucket.connect", return_value=(None, client)):
-        bucket = ForeignBucket(Bucket.of("s3://lake"))
+    bucket = ForeignBucket(Bucket.of("s3://lake"))
+    bucket.connection.send = mock.Mock(side_effect=answers)  # type: ignore[method-assign]
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
     with closing(Threads(1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
         asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, options, report).run(b"/"))

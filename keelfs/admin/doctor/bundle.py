@@ -40,6 +40,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.config.mounted import log_path
 from keelfs.config.settings import settings
+from keelfs.objects.object_store import KEYS_VARIABLE
 
 CONTAINS: Final = (
     "It contains no file data, and secrets were removed. It does contain names: of hosts, addresses, users' certificates, "
@@ -51,9 +52,10 @@ TAIL_BYTES: Final = 512 << 10  # of each log
 _LOGS_MAX: Final = 32
 _AWS_FILE_BYTES_MAX: Final = 256 << 10
 _JOURNAL: Final = ("journalctl", "--no-pager", "--quiet", "--output=short-iso", "--lines=2000", "--unit=keelfs*")
-_PACKAGES: Final = ("boto3", "crc32c", "cryptography", "grpcio", "lmdb", "obstore", "protobuf", "pyfuse3", "uvloop")
+_PACKAGES: Final = ("botocore", "crc32c", "cryptography", "grpcio", "lmdb", "obstore", "protobuf", "pyfuse3", "uvloop")
 _VARIABLES: Final = (
     *("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE", "AWS_ENDPOINT_URL", "AWS_CA_BUNDLE"),
+    *("GOOGLE_CLOUD_PROJECT", "AZURE_CLIENT_ID", "AZURE_TENANT_ID", KEYS_VARIABLE),
     *("KEELFS_CONFIG", "KEELFS_STATISTICS", "http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"),
 )
 
@@ -122,12 +124,12 @@ def _settings(scope: Scope) -> dict[str, Any]:
 
 
 def _secrets_of_others(pids: list[int]) -> set[str]:
-    """Those in the environments of the processes whose logs are collected, and in this user's AWS files."""
+    """Those in the environments of the processes whose logs are collected, and in this user's files of keys."""
     lines = []
     for pid in pids:
         with contextlib.suppress(OSError):
             lines += os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
-    for variable, name in (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")):
+    for variable, name in (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config"), (KEYS_VARIABLE, "")):
         with contextlib.suppress(OSError), open(os.environ.get(variable) or Path.home() / ".aws" / name, "rb") as file:
             lines += os.fsdecode(file.read(_AWS_FILE_BYTES_MAX)).splitlines()
     return secrets_in(line.partition("=")[::2] for line in lines)

@@ -1,7 +1,7 @@
 """A server's access to object stores, for presigned URLs and ownership records. Implements metaserver/buckets.py.
 
-URLs are signed on the event loop, with a copy of the keys. Everything that can block runs in threads. Each store has its own,
-so a store that hangs delays no other.
+URLs are signed on the event loop, with a copy of the keys, unless that takes RSA. Everything that can block runs in threads.
+Each store has its own, so a store that hangs delays no other.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from keelfs.client.data.keyring import Keyring
 from keelfs.core.errors import FsError
 from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.key_source import KeySource, KeyUnusable
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
-from keelfs.objects.signing import put_headers
 from keelfs.objects.slices import Extent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
@@ -41,14 +41,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from keelfs.metaserver.buckets import Block
+    from keelfs.objects.cloud.signing import Signer
+    from keelfs.objects.cloud.store import CloudStore
     from keelfs.objects.object_store import ObjectStore
-    from keelfs.objects.s3 import S3Store
-    from keelfs.objects.signing import Signer
 
 _T = TypeVar("_T")
 
-#: Keys and ownership records are read again after this time. botocore renews a role's keys ten minutes before they expire.
+#: Ownership records are read again after this time.
 _FRESH_S: Final = 60.0
+#: The same for the copy of the keys. The store notices when they change.
+_KEYS_S: Final = 2.0
 _FAILED_S: Final = 1.0
 _READ_THREADS: Final = 8
 _LOOKS_MAX: Final = 4
@@ -93,10 +95,11 @@ class _Bucket:
     def __init__(self, url: str) -> None:
         self._url = url
         self.threads = ThreadPoolExecutor(4, thread_name_prefix="bucket")
+        self.signing_threads = ThreadPoolExecutor(2, thread_name_prefix="sign")
         self.read_threads = Workers("fetch", _READ_THREADS)
         self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
         self.limits = _Cached(self._require_limits, self.threads)
-        self._opened: S3Store | None = None
+        self._opened: CloudStore | None = None
         self._looking = asyncio.Semaphore(_LOOKS_MAX)
         self._keyless_until_s = 0.0
 
@@ -115,15 +118,15 @@ class _Bucket:
             self._keyless_until_s = time.monotonic() + _FRESH_S
         return ownership.owners(self.store(), prefixes, owner_id)
 
-    def store(self) -> S3Store:
-        from keelfs.objects.s3 import Bucket, S3Store  # here: importing boto3 takes a third of a second
+    def store(self) -> CloudStore:
+        from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
 
         if is_local(self._url):
-            why = f"presigned URLs need s3:// stores, not {self._url}; use a bucket, or --data-access direct"
+            why = f"presigned URLs need s3:// or gs:// stores, not {self._url}; use a bucket, or --data-access direct"
             raise ObjectStoreError(why, transient=False)
         if self._opened is None:
-            opened = S3Store(Bucket.of(self._url))
-            opened.signer()  # a store without keys would never look for them again
+            opened = CloudStore(Bucket.of(self._url))
+            opened.require_credentials()
             self._opened = opened
         return self._opened
 
@@ -131,7 +134,7 @@ class _Bucket:
         return self.store().signer()
 
     def _require_limits(self) -> None:
-        from keelfs.objects.url_client import require_limits
+        from keelfs.objects.cloud.url_client import require_limits
 
         require_limits(self.store())
 
@@ -169,12 +172,24 @@ class _Volume:
         with _errors():
             if writing:
                 await self._require_writable(_FRESH_S)
-            signers, now_s, signed = await self._signers(), time.time(), []
-            for block in blocks:
-                key, headers = self._names.key(*block), put_headers(stored_bytes or object_bytes(block.size))
-                put = [one.url("PUT", key, headers, now_s) for one in signers[: len(self._written)] if writing]
-                signed.append(pb.BlockUrls(key=key, get=[one.url("GET", key, {}, now_s) for one in signers], put=put))
-            return signed
+            signers = await self._signers()
+            sign = partial(self._sign, signers, self._written if writing else (), blocks, stored_bytes)
+            if any(one.is_slow for one in signers):
+                return await asyncio.get_running_loop().run_in_executor(self._primary.signing_threads, sign)
+            return sign()
+
+    def _sign(
+        self, signers: Sequence[Signer], written: Sequence[_Bucket], blocks: Sequence[Block], stored_bytes: int
+    ) -> list[pb.BlockUrls]:
+        now_s, signed = time.time(), []
+        for block in blocks:
+            key, size = self._names.key(*block), stored_bytes or object_bytes(block.size)
+            put = [
+                one.url("PUT", key, to.store().bucket.put_headers(size), now_s)
+                for one, to in zip(signers, written, strict=False)
+            ]
+            signed.append(pb.BlockUrls(key=key, get=[one.url("GET", key, {}, now_s) for one in signers], put=put))
+        return signed
 
     async def read(self, block: Block, start: int, length: int) -> bytes:
         with _errors():
@@ -233,7 +248,7 @@ class _Volume:
         self._source = None
 
     async def _signers(self) -> list[Signer]:
-        return [await one.signer.get(_FRESH_S) for one in self._read]
+        return [await one.signer.get(_KEYS_S) for one in self._read]
 
     async def _require_writable(self, age_max_s: float) -> None:
         for one in self._written:

@@ -102,7 +102,10 @@ def list_backups(
 
 def restore(
     store: Annotated[
-        str, typer.Argument(metavar="STORE", help="Object store with the data and its backups: file:///... or s3://...")
+        str,
+        typer.Argument(
+            metavar="STORE", help="Object store with the data and its backups: file:///..., s3://..., gs://... or az://..."
+        ),
     ],
     url: NewVolumeArgument,
     volume: Annotated[

@@ -189,7 +189,7 @@ def _data(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
 
 
 def set_store(
-    store: Annotated[str, typer.Argument(metavar="STORE", help="s3://... or file:///...; none = use the source's store.")],
+    store: Annotated[str, typer.Argument(metavar="STORE", help="A bucket or file:///...; none = use the source's store.")],
     server: ServerArgument = "",
     only: OnlyOption = None,
     adopt: AdoptOption = False,

@@ -26,7 +26,7 @@ ServerArgument = Annotated[
 ]
 AdminOption = Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")]
 DataAccessOption = Annotated[
-    DataAccess | None, typer.Option(help="How mounts reach an s3:// store: with their own keys, or with URLs from the server.")
+    DataAccess | None, typer.Option(help="How mounts reach a bucket: with their own keys, or with URLs from the server.")
 ]
 DurabilityOption = Annotated[
     Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")

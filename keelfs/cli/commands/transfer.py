@@ -14,7 +14,9 @@ from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.config.settings import settings
 from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions
 
-_Bucket = Annotated[str, typer.Argument(metavar="S3-URL", help="s3://bucket/prefix?endpoint=URL&region=NAME")]
+_Bucket = Annotated[
+    str, typer.Argument(metavar="BUCKET-URL", help="s3://bucket/prefix?endpoint=URL&region=NAME, gs://... or az://...")
+]
 _Path = Annotated[str, typer.Argument(metavar="PATH", help="keel://host[:port]/volume[/path], or a path on a mount.")]
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only print what would happen to each file.")]
 _Verbose = Annotated[bool, typer.Option("-v", "--verbose", help="Print what happens to each file.")]

@@ -30,7 +30,8 @@ def up(
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart servers that exit.")] = False,
     store: Annotated[
-        str, typer.Option(help="Object store of a new volume: s3://... or file:///...", show_default="in DIR")
+        str,
+        typer.Option(help="Object store of a new volume: s3://..., gs://..., az://... or file:///...", show_default="in DIR"),
     ] = "",
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,

@@ -37,7 +37,7 @@ from keelfs.config.settings import settings
 from keelfs.config.target import volume_of
 from keelfs.core.model import implied_inodes
 from keelfs.objects.compression import Compression
-from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.objects.volume_settings import VolumeSettings, source_url, stored_source
 from keelfs.protos import admin_pb2
 
 #: Headings in `--help`.
@@ -86,7 +86,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     if "sources" in flat:
-        flat["sources"] = " ".join(flat["sources"])
+        flat["sources"] = " ".join(map(source_url, flat["sources"]))
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
@@ -95,7 +95,12 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
 
 def format_volume(
     url: UrlArgument,
-    store: Annotated[str, typer.Option(help="Object store: file:///path or s3://bucket/prefix?endpoint=URL&region=NAME.")],
+    store: Annotated[
+        str,
+        typer.Option(
+            help="Object store: file:///path, s3://bucket/prefix?endpoint=URL&region=NAME, gs://bucket or az://container?account=NAME."
+        ),
+    ],
     block_size: Annotated[
         str, typer.Option(help="Size of an object: a power of two from 64KiB to 64MiB.", rich_help_panel=_LAYOUT)
     ] = "4MiB",
@@ -190,7 +195,7 @@ def set_volume(
         list[str] | None,
         typer.Option(
             metavar="URL",
-            help="Let `import` use the objects below this s3:// prefix in place. Repeatable.",
+            help="Let `import` use the objects below this prefix of a bucket in place. Repeatable.",
             rich_help_panel="Import in place",
         ),
     ] = None,
@@ -240,8 +245,8 @@ def set_volume(
 
 def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> list[str]:
     """The volume's new sources. A bucket and prefix has one URL, so adding another one changes the endpoint."""
+    from keelfs.objects.cloud.bucket import Bucket
     from keelfs.objects.object_store import store_errors
-    from keelfs.objects.s3 import Bucket
 
     with store_errors("the source is invalid"):
         urls = {Bucket.of(url)[:2]: url for url in VolumeSettings.parse(volume.settings_json).sources}
@@ -249,7 +254,7 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
             if urls.pop(Bucket.of(url)[:2], None) is None:
                 why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
                 raise ClientError(why, exit_code=ExitCode.USAGE)
-        return list((urls | {Bucket.of(url)[:2]: url for url in added}).values())
+        return list(map(stored_source, (urls | {Bucket.of(url)[:2]: url for url in added}).values()))
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:

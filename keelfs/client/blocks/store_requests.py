@@ -21,7 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.workers import Workers
-from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.object_store import ObjectStoreError, once
 
 T = TypeVar("T")
 
@@ -128,7 +128,7 @@ class StoreRequests:
         timer: Timer
 
         def start() -> None:
-            running.append(self.workers.run(request))
+            running.append(self.workers.run(once, request))
             running[-1].add_done_callback(ended)
 
         def hedge() -> None:

@@ -10,8 +10,18 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectInfo, ObjectMissing, ObjectStoreError, UrlNeeded
-from keelfs.objects.url_client import UrlClient
+from keelfs.base.buffers import Buffer, joined
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.url_client import UrlClient
+from keelfs.objects.object_store import (
+    KeysRefused,
+    ObjectDenied,
+    ObjectExists,
+    ObjectInfo,
+    ObjectMissing,
+    ObjectStoreError,
+    UrlNeeded,
+)
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.url_source import Urls, UrlSource
@@ -22,27 +32,31 @@ _AVOID_S: Final = 10.0
 class PresignedStore:
     """An ObjectStore with SecondCopies, for blocks only. Raises UrlNeeded if a URL is missing, expired or refused."""
 
-    def __init__(self, url: str, source: UrlSource) -> None:
-        self.url = url
+    def __init__(self, written: Sequence[str], source: UrlSource) -> None:
+        """`written`: the URLs of the stores that get uploads, with the volume's own store last."""
+        self.url = written[-1]
+        self._written = written
         self._source = source
         self._client = UrlClient()
         self._avoid_until_s: dict[int, float] = {}  # by the position of a store's URL
 
-    def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
-        urls, body = self._urls(key, writing=True), b"".join(parts)
+    def put(self, key: str, parts: Iterable[Buffer]) -> None:
+        urls, body = self._urls(key, writing=True), list(parts)
         try:
-            for put, get in zip(urls.put, urls.get, strict=False):
+            for at, (put, get) in enumerate(zip(urls.put, urls.get, strict=False)):
+                # The server may know of a second store before the mount does.
+                headers = Bucket.of(self._written[-1 if at == len(urls.put) - 1 else 0]).put_headers(sum(map(len, body)))
                 # The object exists if the answer to an earlier attempt was lost.
-                if not self._client.put(put, key, body) and (found := self._client.get(get, key)) != body:
+                if not self._client.put(put, key, body, headers) and (found := self._client.get(get, key)) != joined(body):
                     raise ObjectExists(key, found)
         except ObjectDenied as error:
             raise self._refused(urls, error) from error
 
-    def get(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         urls = self._urls(key)
         return self._get(urls, self._order(urls), key, offset, length)
 
-    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> bytes:
+    def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         urls = self._urls(key)
         return self._get(urls, self._order(urls)[::-1], key, offset, length)
 
@@ -81,7 +95,7 @@ class PresignedStore:
         now_s = time.monotonic()
         return sorted(range(len(urls.get)), key=lambda at: self._avoid_until_s.get(at, 0.0) > now_s)
 
-    def _get(self, urls: Urls, order: Sequence[int], key: str, offset: int, length: int | None) -> bytes:
+    def _get(self, urls: Urls, order: Sequence[int], key: str, offset: int, length: int | None) -> Buffer:
         failure: ObjectStoreError | None = None
         for at in order:
             try:
@@ -96,7 +110,8 @@ class PresignedStore:
             raise self._refused(urls, failure) from failure
         raise failure or ObjectMissing(key)
 
-    def _refused(self, urls: Urls, error: ObjectDenied) -> UrlNeeded:
-        """The URL may have expired early, or the server's keys were replaced."""
+    def _refused(self, urls: Urls, error: ObjectDenied) -> ObjectStoreError:
+        """The URL may have expired early. Or the server's keys were replaced, and it may take a moment to get the new ones."""
         urls.is_refused = True
-        return UrlNeeded(f"{error}; check the keys and the clock of the metadata server")
+        why = f"{error}; check the keys and the clock of the metadata server"
+        return ObjectStoreError(why, transient=True) if isinstance(error, KeysRefused) else UrlNeeded(why)

@@ -153,8 +153,8 @@ def _places(settings: VolumeSettings) -> tuple[str, ...]:
 
 def _open(settings: VolumeSettings, urls: UrlSource | None) -> ObjectStore:
     if urls is not None and settings.data_access is DataAccess.PRESIGNED:
-        from keelfs.client.data.presigned import PresignedStore  # here: it imports boto3, which is slow
+        from keelfs.client.data.presigned import PresignedStore  # here: its libraries take a tenth of a second
 
-        return PresignedStore(settings.store_url, urls)
+        return PresignedStore([url for url in (settings.mirror_store, settings.store_url) if url], urls)
     block_of = settings.objects("").block  # the volume's own prefix does not matter here
     return open_volume(settings.store_url, block_of, mirror=settings.mirror_store, previous=settings.previous_store)

@@ -60,7 +60,7 @@ async def _in_thread(secret: Secret, work: Callable[[AdminClient], None]) -> Non
         try:
             await asyncio.to_thread(work, admin)
         except ObjectStoreError as error:
-            why = f"the object store does not work: {error}; check the class's store and the AWS_* keys of the Secret"
+            why = f"the object store does not work: {error}; check the class's store and the bucket's keys in the Secret"
             raise CsiError(StatusCode.UNAVAILABLE, why) from error
 
 

@@ -11,6 +11,7 @@ from keelfs.csi.node.record import digest
 from keelfs.csi.node.state_dir import CA, LEAVING, STORE_KEYS, TOKEN
 from keelfs.csi.parameters import quantity
 from keelfs.csi.secret import VOLUME_KEY
+from keelfs.objects.object_store import KEYS_VARIABLE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -94,7 +95,7 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
 
 
 def digest_of(pod: Json, secret: Secret) -> str:
-    """Changes when the mount needs another pod. A process reads the bucket's keys only when it starts."""
+    """Changes when the mount needs another pod. An image of version 0.2 reads the bucket's keys only when it starts."""
     return digest(pod["spec"], secret.store_variables)
 
 
@@ -111,7 +112,9 @@ def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[
 
 def _variables(secret: Secret) -> dict[str, str]:
     region = {name: value for name, value in secret.store_variables if name == "AWS_DEFAULT_REGION"}
-    return {"HOME": "/tmp", "AWS_SHARED_CREDENTIALS_FILE": f"{_STATE}/{STORE_KEYS}", **region}
+    file = f"{_STATE}/{STORE_KEYS}"
+    others = {} if all(name.startswith("AWS_") for name, _ in secret.store_variables) else {KEYS_VARIABLE: file}
+    return {"HOME": "/tmp", "AWS_SHARED_CREDENTIALS_FILE": file, **others, **region}
 
 
 def _resources(settings: MountSettings) -> Json:

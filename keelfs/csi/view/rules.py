@@ -172,7 +172,7 @@ RULES: Final = (
         "store",
         "down",
         "The mount cannot use the object store",
-        "Check the store, and the `AWS_*` keys in the Secret. Sidecars get no keys, so their volumes need presigned URLs.",
+        "Check the store, and the bucket's keys in the Secret. Sidecars get no keys, so their volumes need presigned URLs.",
         _says(r"object store"),
     ),
     Rule(

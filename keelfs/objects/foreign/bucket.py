@@ -5,16 +5,21 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from decimal import Decimal
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from botocore.exceptions import ClientError
-
+from keelfs.base.buffers import LARGE_BYTES, Buffer
+from keelfs.objects.cloud import listing
+from keelfs.objects.cloud.account import Request
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.http import Answer, date_of, range_header
+from keelfs.objects.cloud.native import Native
 from keelfs.objects.object_store import ObjectStoreError
-from keelfs.objects.s3 import Bucket, connect, s3_errors
 
 #: The metadata in which rclone keeps the modification time of a file: seconds, with a fraction.
-MTIME: Final = "mtime"
+_MTIME: Final = "mtime"
 _SECONDS: Final = re.compile(r"-?\d{1,12}(\.\d{1,9})?", re.ASCII)
+_RANGE: Final = re.compile(r"bytes (\d+-\d+)/(\d{1,20})", re.ASCII)
 _GIGA: Final = 10**9
 _CHANGED: Final = (412, 416)  # HTTP: another ETag; a shorter object
 
@@ -27,7 +32,7 @@ class ObjectChanged(ObjectStoreError):
 
 
 class Foreign(NamedTuple):
-    """An object. A listing does not tell its version, its expiry, or the time in its metadata."""
+    """An object. Only a listing tells its class. It does not tell its version, its expiry, or the time in its metadata."""
 
     key: str  # in the bucket
     size: int
@@ -35,82 +40,89 @@ class Foreign(NamedTuple):
     etag: str  # without quotes; empty if the store gives none, or only a weak one
     storage_class: str
     version: str = ""
-    expires: bool = False  # a lifecycle rule will delete it
+    expires: bool = False  # a lifecycle rule will delete it; only a short read tells that
     uploaded_s: int = 0  # Last-Modified; 0 if the store does not tell it
 
 
 class ForeignBucket:
     """Thread-safe. All methods raise ObjectStoreError. Keys include the URL's prefix."""
 
-    def __init__(self, place: Bucket, *, profile: str = "", attempts: int = 2) -> None:
+    def __init__(self, place: Bucket, *, profile: str = "") -> None:
         """`profile`: of ~/.aws; it replaces the credentials of this process."""
         self.place = place
-        self.client = connect(place, profile=profile, attempts=attempts)[1]
+        self.connection = Connection(place, profile=profile)
+        self._native = Native(self.connection)
+        self._mtime_header = f"{place.cloud.headers}meta-{_MTIME}"
 
     def name(self, key: str) -> str:
-        return f"s3://{self.place.bucket}/{key}"
+        return self.place.name(key)
 
     def pages(self) -> Iterator[list[Foreign]]:
         """The objects below the prefix in the order of their keys, up to 1000 at a time."""
-        with s3_errors(f"list {self.name(self.place.prefix)}"):
-            for page in self.client.get_paginator("list_objects_v2").paginate(
-                Bucket=self.place.bucket, Prefix=self.place.prefix
-            ):
-                yield [_described(item["Key"], item["Size"], item) for item in page.get("Contents", ())]
+        for page in listing.pages(self.connection, self.place.prefix, f"list {self.name(self.place.prefix)}"):
+            # A listing may have milliseconds, but the headers of an object do not.
+            yield [
+                _described(one.key, one.size, int(one.modified_s), one.etag)._replace(storage_class=one.storage_class)
+                for one in page
+            ]
 
     def head(self, key: str) -> Foreign:
         """Raises ObjectMissing."""
-        with s3_errors(f"look at {self.name(key)}", self.name(key)):
-            answer = self.client.head_object(Bucket=self.place.bucket, Key=key)
-        return _described(key, answer["ContentLength"], answer)
+        answer = self.connection.ask(Request("HEAD", key), f"look at {self.name(key)}", self.name(key))
+        length = answer.headers.get("content-length", "")
+        return self._of_answer(key, int(length) if length.isdecimal() else -1, answer)
 
-    def read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[bytes, Foreign]:
+    def read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
         """Exactly `length` (> 0) bytes, and the object. An empty `etag` or `version` matches any. Raises ObjectMissing,
         ObjectChanged."""
-        name, span = self.name(key), f"{start}-{start + length - 1}"
-        wanted: dict[str, Any] = {"IfMatch": f'"{etag}"'} if etag else {}
-        wanted |= {"VersionId": version} if version else {}
-        with s3_errors(f"read {name}", name):
-            try:
-                answer = self.client.get_object(Bucket=self.place.bucket, Key=key, Range=f"bytes={span}", **wanted)
-            except ClientError as error:
-                if error.response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _CHANGED:
-                    raise ObjectChanged(name) from error
-                raise
-            with answer["Body"] as body:
-                whole = answer["ContentLength"]
-                sent = re.fullmatch(r"bytes (\d+-\d+)/(\d{1,20})", answer.get("ContentRange", f"bytes 0-{whole - 1}/{whole}"))
-                found = _described(key, int(sent[2]) if sent else 0, answer)
-                if etag and found.etag != etag:  # some servers ignore If-Match, and "*" matches everything
-                    raise ObjectChanged(name)
-                if sent is None or sent[1] != span or whole != length:
-                    raise ObjectStoreError(f"cannot read {name}: the store did not send bytes {span}", transient=False)
-                data: bytes = body.read()
-        if len(data) != length:
-            raise ObjectStoreError(f"cannot read {name}: {len(data)} of {length} bytes were received", transient=True)
-        return data, found
+        conditions = ({"if_match": f'"{etag}"'} if etag else {}) | ({"version": version} if version else {})
+        got = self._native.get(key, self.name(key), start, length, **conditions) if length >= LARGE_BYTES else None
+        if got is not None and len(got.data) == length:
+            meta, mtime = got.meta, got.attributes.get(_MTIME, "")
+            found = _described(key, meta["size"], int(meta["last_modified"].timestamp()), meta["e_tag"], mtime, meta["version"])
+            if etag in ("", found.etag):
+                return got.data, found
+        return self.connection.retried(lambda: self._read(key, etag, version, start, length))
+
+    def upload_headers(self, mtime_ns: int) -> dict[str, str]:
+        """For a new object with this time."""
+        return {**dict(self.place.upload_headers), self._mtime_header: f"{Decimal(mtime_ns) / _GIGA:f}"}
 
     def close(self) -> None:
-        self.client.close()
+        self._native.close()
+        self.connection.close()
+
+    def _read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
+        name, span = self.name(key), f"{start}-{start + length - 1}"
+        headers = range_header(start, length) | ({"if-match": f'"{etag}"'} if etag else {})
+        request = Request("GET", key, {self.place.cloud.version[1]: version} if version else {}, headers)
+        answer = self.connection.send(request, f"read {name}", name, _CHANGED, most=length)
+        whole = len(answer.body)
+        sent = _RANGE.fullmatch(answer.headers.get("content-range", f"bytes 0-{whole - 1}/{whole}"))
+        found = self._of_answer(key, int(sent[2]) if sent else 0, answer)
+        if answer.status in _CHANGED or etag not in (
+            "",
+            found.etag,
+        ):  # some servers ignore If-Match, and "*" matches everything
+            raise ObjectChanged(name)
+        if sent is None or sent[1] != span or whole != length:
+            raise ObjectStoreError(f"cannot read {name}: the store did not send bytes {span}", transient=False)
+        return answer.body, found
+
+    def _of_answer(self, key: str, size: int, answer: Answer) -> Foreign:
+        header, cloud = answer.headers.get, self.place.cloud
+        uploaded_s, mtime = date_of(header("last-modified", "")), header(self._mtime_header, "")
+        found = _described(key, size, uploaded_s, header("etag"), mtime, header(cloud.version[0]))
+        return found._replace(expires=cloud.expiry in answer.headers)
 
 
-def mtime_text(mtime_ns: int) -> str:
-    """The value of MTIME."""
-    return f"{Decimal(mtime_ns) / _GIGA:f}"
-
-
-def _described(key: str, size: int, answer: Any) -> Foreign:
-    stated = next((value for name, value in answer.get("Metadata", {}).items() if name.lower() == MTIME), "")
-    # A listing may have milliseconds, but the headers of an object do not.
-    uploaded_s = int(answer["LastModified"].timestamp()) if "LastModified" in answer else 0
-    etag, version = answer.get("ETag", ""), answer.get("VersionId", "null")
+def _described(key: str, size: int, uploaded_s: int, etag: str | None, mtime: str = "", version: str | None = None) -> Foreign:
     return Foreign(
         key,
         size,
-        int(Decimal(stated) * _GIGA) if _SECONDS.fullmatch(stated) else uploaded_s * _GIGA,
-        "" if etag.startswith("W/") else etag.strip('"'),
-        answer.get("StorageClass", "STANDARD"),
-        "" if version == "null" else version,
-        "Expiration" in answer,
-        uploaded_s,
+        int(Decimal(mtime) * _GIGA) if _SECONDS.fullmatch(mtime) else uploaded_s * _GIGA,
+        "" if not etag or etag.startswith("W/") else etag.strip('"'),
+        "",
+        "" if not version or version == "null" else version,
+        uploaded_s=uploaded_s,
     )

@@ -12,14 +12,15 @@ import re
 import threading
 from typing import TYPE_CHECKING, Final
 
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from keelfs.base.buffers import Buffer
     from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
     from keelfs.objects.foreign.reference import Reference
-    from keelfs.objects.s3 import Bucket
 
 _OF_KEELFS: Final = re.compile(r"(^|/)(_backups/|shared/owner$|chunks/\d+/\d+/\d+_\d+_\d+$)")
 #: Servers and proxies may resolve these, and so reach another object than the key says.
@@ -44,18 +45,16 @@ class Sources:
         self._opened: dict[Bucket, ForeignBucket] = {}
         self._lock = threading.Lock()
 
-    def covering(self, bucket: str, key: str) -> Bucket | None:
-        """The source with the longest prefix that has this object. Raises StoreUrlError."""
-        from keelfs.objects.s3 import Bucket  # here: it imports boto3, which is slow
-
+    def covering(self, bucket: str, key: str, scheme: str = "") -> Bucket | None:
+        """The source with the longest prefix that has this object; without `scheme`, in any cloud. Raises StoreUrlError."""
         found = [one for one in map(Bucket.of, self.urls) if one.bucket == bucket and key.startswith(one.prefix)]
-        return max(found, key=lambda one: len(one.prefix), default=None)
+        return max((one for one in found if scheme in ("", one.scheme)), key=lambda one: len(one.prefix), default=None)
 
-    def read(self, reference: Reference, start: int, length: int) -> tuple[bytes, Foreign]:
+    def read(self, reference: Reference, start: int, length: int) -> tuple[Buffer, Foreign]:
         """`length` bytes from `start` of what a reference refers to, and their object. Raises ObjectStoreError, but never
         ObjectMissing: that would mean that the slice is gone."""
-        bucket, key, etag, version, offset = reference
-        place = self.covering(bucket, key)
+        bucket, key, etag, version, offset, scheme = reference
+        place = self.covering(bucket, key, scheme)
         if place is None:
             raise ObjectDenied(f"{reference} is not in a source of the volume; see `keelfs volume set --add-source`")
         if not etag or not is_followed(key):

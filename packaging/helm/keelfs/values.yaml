@@ -8,8 +8,8 @@ image:
 
 # The bucket for file data and for backups of the metadata.
 store:
-  url: ""  # s3://BUCKET/PREFIX?endpoint=URL&region=NAME; required with meta.enabled
-  secret: ""  # a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; empty: the pods have a role
+  url: ""  # s3://BUCKET/PREFIX?endpoint=URL&region=NAME, gs://BUCKET or az://CONTAINER?account=NAME; required with meta.enabled
+  secret: ""  # a Secret with the bucket's keys, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; empty: the pods have a role
 
 # The metadata cluster. Switch it off if yours runs elsewhere, and create the Secret that storageClass.secret names.
 meta:

@@ -32,6 +32,7 @@ from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import ownership
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import is_local, open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -136,12 +137,12 @@ def _direct(
             latency_s = _fastest_s(partial(store.probe, ownership.record_key(prefix)))
             return facts.Store("write" if writes else "read", latency_s, foreign)
     except NoCredentials:
-        why = "this command has no credentials for the store; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY as for a mount"
+        why = f"this command has no credentials for the store; as for a mount, set {Bucket.of(url).cloud.credentials}"
         return facts.Unknown(why, failed=needs_keys)
 
 
 def _presigned(signed: str) -> facts.Store:
-    from keelfs.objects.url_client import UrlClient  # here, because it imports boto3, which is slow
+    from keelfs.objects.cloud.url_client import UrlClient  # here: its libraries take a tenth of a second
 
     def read() -> None:
         with contextlib.suppress(ObjectMissing):
@@ -161,12 +162,12 @@ def _fastest_s(request: Callable[[], None]) -> float:
 
 
 def _clock(url: str, signed: str) -> facts.StoreClock | facts.Unknown:
-    from keelfs.objects.s3 import Bucket, S3Store
-    from keelfs.objects.url_client import UrlClient
+    from keelfs.objects.cloud.store import CloudStore
+    from keelfs.objects.cloud.url_client import UrlClient
 
     endpoint = signed or Bucket.of(url).endpoint
     if not endpoint:
-        with contextlib.closing(S3Store(Bucket.of(url))) as store:
+        with contextlib.closing(CloudStore(Bucket.of(url))) as store:
             endpoint = store.endpoint
     with contextlib.closing(UrlClient()) as client:
         before_s = time.time()

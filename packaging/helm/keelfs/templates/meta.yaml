@@ -73,6 +73,9 @@ spec:
   template:
     metadata:
       labels: {{- include "keelfs.labels" (list . "meta") | nindent 8 }}
+        {{- if hasKey $meta.serviceAccountAnnotations "azure.workload.identity/client-id" }}
+        azure.workload.identity/use: "true"
+        {{- end }}
       annotations: {{ toJson (merge (dict "kubectl.kubernetes.io/default-container" "server") $meta.podAnnotations) }}
     spec:
       {{- include "keelfs.podDefaults" . | nindent 6 }}

@@ -4,6 +4,9 @@ backoffLimit: 1000
 template:
   metadata:
     labels: {{- include "keelfs.labels" (list $ "setup") | nindent 6 }}
+      {{- if hasKey $.Values.meta.serviceAccountAnnotations "azure.workload.identity/client-id" }}
+      azure.workload.identity/use: "true"
+      {{- end }}
   spec:
     {{- include "keelfs.podDefaults" $ | nindent 4 }}
     serviceAccountName: keelfs-setup

@@ -1,0 +1,11 @@
+"""Buckets in Amazon S3, Google Cloud Storage and Azure Blob Storage (docs/guides/clouds.md). Each row uses those below it.
+
+    store.py, url_client.py        the ObjectStore in a bucket; requests to presigned URLs
+    listing.py, native.py          listings; transfers through obstore
+    connection.py                  signed requests, with the present credentials, region and time
+    s3.py, gcs.py, azure.py        what each cloud does in its own way (account.py)
+    signing.py, http.py, faults.py signatures; one request; what a failure means, and retries
+    bucket.py                      URLs, and the table of clouds
+
+To add a cloud, add a row to `CLOUDS` in bucket.py, an Account, and a row to `_ACCOUNTS` in connection.py.
+"""

@@ -1,0 +1,89 @@
+"""The interface of what each cloud does in its own way: addresses, credentials and signatures."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+from urllib.parse import urlsplit
+
+from keelfs.base.buffers import Buffer
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.signing import Signer
+from keelfs.objects.object_store import NoCredentials, StoreUrlError
+
+_DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
+_LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+
+#: The credentials of the moment, by obstore's names.
+Secret = Mapping[str, str]
+
+
+class Request(NamedTuple):
+    """`key` includes the URL's prefix, and is empty for the bucket itself. The names of headers are in lower case."""
+
+    method: str
+    key: str = ""
+    query: Mapping[str, str] = {}
+    headers: Mapping[str, str] = {}
+    body: Sequence[Buffer] = ()
+
+
+class Account(Protocol):
+    """One search for the credentials of a bucket. Methods may block, and raise ObjectStoreError.
+
+    It is made from a Bucket, the variables that may hold credentials, and the name of a profile."""
+
+    base: str  # the URL of the bucket, without a slash at its end
+
+    @property
+    def files(self) -> Sequence[str]:
+        """When one of them changes, the credentials may have."""
+
+    def secret(self) -> Secret:
+        """Renews credentials that are about to expire. Only one thread calls it at a time."""
+
+    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+        """The URL and the headers to send. Without TLS, they must make the store refuse a damaged body."""
+
+    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+        """The name of obstore's class, and its configuration without the credentials."""
+
+    def signer(self, secret: Secret) -> Signer: ...
+
+    def creation(self) -> tuple[Request, Request]:
+        """The requests that look at the bucket, and that create it."""
+
+
+def canonical(endpoint: str) -> str:
+    """As it is in the Host header, which signatures cover."""
+    url = urlsplit(endpoint)
+    return f"{url.scheme}://{url.netloc.lower().removesuffix(_DEFAULT_PORTS[url.scheme])}{url.path.rstrip('/')}"
+
+
+def md5_header(url: str, body: Sequence[Buffer]) -> dict[str, str]:
+    """The one checksum that every store verifies. It is slow, and TLS makes it unnecessary."""
+    if not body or url.startswith("https:"):
+        return {}
+    digest = hashlib.md5(usedforsecurity=False)
+    for part in body:
+        digest.update(part)
+    return {"content-md5": base64.b64encode(digest.digest()).decode()}
+
+
+def location(region: str | None) -> list[bytes]:
+    """The body of a request that creates a bucket."""
+    constraint = f"<LocationConstraint>{region}</LocationConstraint>"
+    return [f"<CreateBucketConfiguration>{constraint}</CreateBucketConfiguration>".encode()] if region else []
+
+
+def require_tls(base: str) -> None:
+    """Whoever sees a token can use it. Raises StoreUrlError."""
+    if not base.startswith("https:") and urlsplit(base).hostname not in _LOOPBACK:
+        raise StoreUrlError("a token is not sent without TLS; use an https:// endpoint")
+
+
+def no_credentials(bucket: Bucket, why: object) -> NoCredentials:
+    reason = str(why).strip().partition("\n")[0].rstrip(".")[:300]
+    return NoCredentials(f"found no credentials for {bucket.name('')}: {reason} (set {bucket.cloud.credentials})")

@@ -1,0 +1,91 @@
+"""Azure Blob Storage. Without an account key or a shared access signature, azure-identity finds the credentials."""
+
+from __future__ import annotations
+
+import base64
+import email.utils
+import hmac
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from keelfs.base.log import quiet_library
+from keelfs.objects.cloud.account import Request, Secret, canonical, md5_header, no_credentials, require_tls
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.signing import Signer
+from keelfs.objects.object_store import ObjectStoreError
+
+_API_VERSION: Final = "2023-11-03"
+_SCOPE: Final = "https://storage.azure.com/.default"
+_RENEWED_BEFORE_S: Final = 120.0
+#: The standard headers that a signature covers, in its order.
+_SIGNED: Final = (
+    *("content-encoding", "content-language", "content-length", "content-md5", "content-type", "date"),
+    *("if-modified-since", "if-match", "if-none-match", "if-unmodified-since", "range"),
+)
+
+
+class AzureAccount:
+    """See Account."""
+
+    files = ()  # azure-identity reads the token of a workload identity again by itself
+
+    def __init__(self, bucket: Bucket, variables: Mapping[str, str], profile: str) -> None:
+        self._bucket = bucket
+        self._key = variables.get("AZURE_STORAGE_ACCOUNT_KEY", "").strip()
+        self._signature = variables.get("AZURE_STORAGE_SAS_TOKEN", "").strip().removeprefix("?")
+        self._identity: Any = None
+        self._token, self._expires_s = "", 0.0
+        self._endpoint = canonical(bucket.endpoint or f"https://{bucket.owner}.blob.core.windows.net")
+        self.base = f"{self._endpoint}/{bucket.bucket}"
+        if not self._key:
+            require_tls(self.base)
+
+    def secret(self) -> Secret:
+        if self._key or self._signature:
+            return {"access_key": self._key} if self._key else {"sas_token": self._signature}
+        if time.time() > self._expires_s - _RENEWED_BEFORE_S:
+            self._token, self._expires_s = self._new_token()
+        return {"token": self._token}
+
+    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+        headers = {**request.headers, **md5_header(url, request.body), "x-ms-version": _API_VERSION}
+        headers["x-ms-date"] = email.utils.formatdate(now_s, usegmt=True)
+        if request.method == "PUT" and not request.query:
+            headers["x-ms-blob-type"] = "BlockBlob"
+        if "sas_token" in secret:
+            return f"{url}{'&' if request.query else '?'}{secret['sas_token']}", headers
+        if "token" in secret:
+            return url, headers | {"authorization": f"Bearer {secret['token']}"}
+        lines = [request.method, *("" if headers.get(name) == "0" else headers.get(name, "") for name in _SIGNED)]
+        lines += [f"{name}:{value}" for name, value in sorted(headers.items()) if name.startswith("x-ms-")]
+        lines += [f"/{self._bucket.owner}{urlsplit(url).path}", *(":".join(one) for one in sorted(request.query.items()))]
+        try:
+            signature = hmac.digest(base64.b64decode(secret["access_key"]), "\n".join(lines).encode(), "sha256")
+        except ValueError:
+            raise no_credentials(self._bucket, "the account key is not in base64") from None
+        return url, headers | {"authorization": f"SharedKey {self._bucket.owner}:{base64.b64encode(signature).decode()}"}
+
+    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+        return "AzureStore", {"account_name": self._bucket.owner, "endpoint": self._endpoint, "use_emulator": False}
+
+    def signer(self, secret: Secret) -> Signer:
+        raise ObjectStoreError(f"{self._bucket.cloud.why_no_urls}; use --data-access direct", transient=False)
+
+    def creation(self) -> tuple[Request, Request]:
+        return Request("HEAD", query={"restype": "container"}), Request("PUT", query={"restype": "container"})
+
+    def _new_token(self) -> tuple[str, float]:
+        try:
+            from azure.core.exceptions import AzureError
+            from azure.identity import DefaultAzureCredential
+        except ImportError:
+            raise no_credentials(self._bucket, "an identity needs another package: pip install 'keelfs[azure]'") from None
+        quiet_library("azure", keep_errors=True)
+        try:
+            self._identity = self._identity or DefaultAzureCredential()
+            token = self._identity.get_token(_SCOPE)
+        except (AzureError, ValueError, OSError) as error:
+            raise no_credentials(self._bucket, error) from None
+        return token.token, token.expires_on

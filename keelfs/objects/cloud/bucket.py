@@ -1,0 +1,149 @@
+"""The URL of a bucket, and the table of clouds. No I/O. A URL never holds credentials."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from keelfs.objects.object_store import StoreUrlError
+
+
+@dataclass(frozen=True, slots=True)
+class Cloud:
+    usage: str
+    variables: str  # the start of the names of its environment variables
+    credentials: str  # completes "set ..."
+    headers: str  # the start of the names of its own headers
+    version: tuple[str, str]  # the header that tells an object's version, and the parameter that asks for one
+    expiry: str  # the header of an object that a lifecycle rule will delete
+    options: tuple[str, ...]
+    upload_options: Mapping[str, str]  # further options, and the headers that carry them
+    #: The signed headers that keep a presigned upload from replacing or copying an object, and from exceeding {size}.
+    url_limits: Mapping[str, str] = field(default_factory=dict)
+    why_no_urls: str = ""
+    has_suffix_ranges: bool = True
+
+
+CLOUDS: Final = {
+    "s3": Cloud(
+        usage="s3://BUCKET[/PREFIX][?endpoint=URL&region=NAME&path_style=1]",
+        variables="AWS_",
+        credentials="AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile",
+        headers="x-amz-",
+        version=("x-amz-version-id", "versionId"),
+        expiry="x-amz-expiration",
+        options=("endpoint", "region", "path_style"),
+        upload_options={
+            "sse": "x-amz-server-side-encryption",
+            "kms_key": "x-amz-server-side-encryption-aws-kms-key-id",
+            "storage_class": "x-amz-storage-class",
+        },
+        # Some stores accept an unsigned x-amz-copy-source, which turns an upload into a copy of any object. The last two
+        # headers make such a copy fail, in MinIO and in Ceph. An upload ignores them.
+        url_limits={"if-none-match": "*", "x-amz-copy-source-if-match": '"never"', "x-amz-copy-source-range": "none"},
+    ),
+    "gs": Cloud(
+        usage="gs://BUCKET[/PREFIX][?project=ID&region=NAME]",
+        variables="GOOGLE_",
+        credentials="GOOGLE_APPLICATION_CREDENTIALS, or a workload identity",
+        headers="x-goog-",
+        version=("x-goog-generation", "generation"),
+        expiry="x-goog-expiration",
+        options=("endpoint", "region", "project"),
+        upload_options={"kms_key": "x-goog-encryption-kms-key-name", "storage_class": "x-goog-storage-class"},
+        url_limits={"x-goog-if-generation-match": "0", "x-goog-content-length-range": "{size},{size}"},
+    ),
+    "az": Cloud(
+        usage="az://CONTAINER[/PREFIX]?account=NAME",
+        variables="AZURE_",
+        credentials="AZURE_STORAGE_ACCOUNT_KEY or AZURE_STORAGE_SAS_TOKEN, or a managed or workload identity",
+        headers="x-ms-",
+        version=("x-ms-version-id", "versionid"),
+        expiry="x-ms-expiry-time",
+        options=("endpoint", "account"),
+        upload_options={"encryption_scope": "x-ms-encryption-scope", "storage_class": "x-ms-access-tier"},
+        why_no_urls="a signed URL of Azure cannot limit the size of an upload",
+        has_suffix_ranges=False,
+    ),
+}
+#: Storage classes whose objects must be restored before they can be read. Azure alone writes "Archive" like this.
+OFFLINE: Final = frozenset({"GLACIER", "DEEP_ARCHIVE", "Archive"})
+
+_NAME: Final = re.compile(r"[\w.:-]{1,255}", re.ASCII)
+_WORD: Final = r"[\w.:/-]{1,2048}", "letters, digits and . : / _ -"
+_VALUES: Final = {
+    "endpoint": (r"https?://[^\s@/?#]+(/[^\s?#]*)?", "http://HOST[:PORT] or https://HOST[:PORT], without credentials"),
+    "path_style": ("0|1", "0 or 1"),
+    "sse": ("AES256|aws:kms|aws:kms:dsse", "AES256, aws:kms or aws:kms:dsse"),
+    "account": ("[a-z0-9]{3,24}", "3 to 24 lower-case letters and digits"),
+}
+
+
+class Bucket(NamedTuple):
+    """A parsed URL. `prefix` is empty or ends with a slash."""
+
+    bucket: str
+    prefix: str
+    endpoint: str | None
+    region: str | None
+    path_style: bool
+    scheme: str = "s3"
+    owner: str = ""  # the account in Azure, the project in Google Cloud
+    upload_headers: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def of(cls, url: str) -> Bucket:
+        """Parse a URL. Raises StoreUrlError."""
+        parts = urlsplit(url)
+        cloud = CLOUDS.get(parts.scheme)
+        if cloud is None:
+            raise StoreUrlError(f"a bucket's URL starts with one of {', '.join(f'{scheme}://' for scheme in CLOUDS)}")
+        if "@" in parts.netloc:
+            raise StoreUrlError(f"a URL holds no credentials: set {cloud.credentials}")
+        options = _options(cloud, parts.query)
+        if not _NAME.fullmatch(parts.netloc) or ("account" in cloud.options and "account" not in options):
+            raise StoreUrlError(f"such a store is {cloud.usage}")
+        prefix, endpoint = parts.path.strip("/"), options.get("endpoint")
+        return cls(
+            parts.netloc,
+            f"{prefix}/" if prefix else "",
+            endpoint,
+            options.get("region"),
+            options.get("path_style", "1" if endpoint else "0") == "1",
+            parts.scheme,
+            options.get("account") or options.get("project", ""),
+            tuple((header, options[name]) for name, header in cloud.upload_options.items() if name in options),
+        )
+
+    @property
+    def cloud(self) -> Cloud:
+        return CLOUDS[self.scheme]
+
+    def name(self, key: str) -> str:
+        """Of an object, for messages. `key` includes the prefix."""
+        return f"{self.scheme}://{self.bucket}/{key}"
+
+    def put_headers(self, size: int) -> dict[str, str]:
+        """The signed headers of a presigned upload: it has exactly this size, and replaces no object."""
+        limits = {name: value.format(size=size) for name, value in self.cloud.url_limits.items()}
+        return {"content-length": str(size), **limits, **dict(self.upload_headers)}
+
+
+def _options(cloud: Cloud, query: str) -> dict[str, str]:
+    """Without the empty ones."""
+    given, known = dict(parse_qsl(query, keep_blank_values=True)), {*cloud.options, *cloud.upload_options}
+    if unknown := sorted(given.keys() - known):
+        raise StoreUrlError(f"it has the unknown option {', '.join(unknown)} (known: {', '.join(sorted(known))})")
+    options = {name: value for name, value in given.items() if value}
+    for name, value in options.items():
+        pattern, meaning = _VALUES.get(name, _WORD)
+        if not re.fullmatch(pattern, value, re.ASCII):
+            raise StoreUrlError(f"{name} is {meaning}")
+    if options.get("storage_class") in OFFLINE:
+        raise StoreUrlError(f"objects of the class {options['storage_class']} cannot be read at once; choose another class")
+    if "sse" in known and "kms_key" in options and not options.setdefault("sse", "aws:kms").startswith("aws:kms"):
+        raise StoreUrlError("kms_key needs sse=aws:kms")
+    return options

@@ -1,0 +1,218 @@
+"""Sends signed requests to one bucket, and keeps up with what changes meanwhile.
+
+- Credentials: they are searched again when one of their files changes, and when the store refuses them. If the store has
+  accepted this process before, a refusal of its keys is transient: new keys often arrive after the old ones have ended.
+- The region: a store that names another one is asked there.
+- The time: if the store's clock differs from ours, requests are signed with the store's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, TypeVar
+from urllib.parse import quote
+
+from keelfs.base.log import get_logger
+from keelfs.objects.cloud import faults
+from keelfs.objects.cloud.account import Account, Request, Secret, no_credentials
+from keelfs.objects.cloud.azure import AzureAccount
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.gcs import GcsAccount
+from keelfs.objects.cloud.http import ANSWER_BYTES_MAX, Answer, Http
+from keelfs.objects.cloud.s3 import S3Account
+from keelfs.objects.cloud.signing import Signer, query_of
+from keelfs.objects.object_store import KEYS_VARIABLE, Keys, KeysRefused, NoCredentials, ObjectDenied, ObjectStoreError
+
+T = TypeVar("T")
+
+_ACCOUNTS: Final[Mapping[str, Callable[[Bucket, Mapping[str, str], str], Account]]] = {
+    "s3": S3Account,
+    "gs": GcsAccount,
+    "az": AzureAccount,
+}
+#: The files of the credentials are looked at, and refused credentials are searched again, at most this often.
+_LOOK_S: Final = 2.0
+_SKEW_S: Final = 60.0
+_CORRECTIONS: Final = 3  # of one request: its region, its time and its credentials
+_KEYS_BYTES_MAX: Final = 64 << 10
+_REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
+_NAMED_REGION: Final = re.compile(rb"<Region>([\w-]{1,64})</Region>")
+
+_log = get_logger(__name__)
+
+
+class Connection:
+    """Thread-safe. Methods block, and raise ObjectStoreError. `keys` or an AWS `profile` replace the credentials of this
+    process. `clock`: monotonic seconds."""
+
+    def __init__(
+        self, bucket: Bucket, *, keys: Keys = (), profile: str = "", clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.bucket = bucket
+        self.was_accepted = False
+        self._has_answered = False
+        self._keys = keys
+        self._profile = profile
+        self._clock = clock
+        self._http = Http()
+        self._lock = threading.Lock()  # for the credentials
+        self._account: Account | None = None
+        self._last: tuple[Account, Secret] | None = None
+        self._stamps: object = None
+        self._looked_s = self._searched_s = -math.inf
+        self._ahead_s = 0.0
+
+    def account(self) -> Account:
+        """It may have no credentials."""
+        with self._lock:
+            return self._present_account()
+
+    def login(self) -> tuple[Account, Secret]:
+        """The present credentials. While one thread renews them, the others go on with the old ones."""
+        if self._last is not None and self._lock.locked():
+            return self._last
+        with self._lock:
+            return self._login()
+
+    def signer(self) -> Signer:
+        """For keys below the prefix. The keys of a role are valid for at least ten more minutes."""
+        account, secret = self.login()
+        return replace(account.signer(secret), folder=f"{account.base}/{quote(self.bucket.prefix)}", ahead_s=self._ahead_s)
+
+    def ask(self, request: Request, doing: str, missing: str | None = None, expected: Collection[int] = ()) -> Answer:
+        """`send`, with retries."""
+        return self.retried(lambda: self.send(request, doing, missing, expected))
+
+    def retried(self, call: Callable[[], T]) -> T:
+        return faults.retried(call, lambda: self._has_answered)
+
+    def send(
+        self,
+        request: Request,
+        doing: str,
+        missing: str | None = None,
+        expected: Collection[int] = (),
+        most: int = ANSWER_BYTES_MAX,
+    ) -> Answer:
+        """One attempt. The answer is a success, or has an `expected` status. `doing` completes "cannot ...". `missing`: the
+        name for ObjectMissing."""
+        if request.method in ("PUT", "POST"):
+            request = request._replace(headers={**request.headers, "content-length": str(sum(map(len, request.body)))})
+        target = (f"/{quote(request.key)}" if request.key else "") + (f"?{query_of(request.query)}" if request.query else "")
+        for _ in range(1 + _CORRECTIONS):
+            ahead_s, (account, secret) = self._ahead_s, self.login()
+            url, headers = account.authorize(request, account.base + target, secret, time.time() + ahead_s)
+            answer = self._http.send(request.method, url, doing, headers, request.body, most)
+            self._has_answered = True
+            self._note_time(answer)
+            if answer.status < 300 or answer.status == 404:
+                self.was_accepted = True
+                break
+            if self._ahead_s == ahead_s and not self._corrected(answer, account, secret):
+                break
+        if answer.status < 300 or answer.status in expected:
+            return answer
+        error = faults.refusal(answer, doing, missing, is_secret="sas_token" in secret)
+        error.transient |= self.was_accepted and isinstance(error, KeysRefused)
+        raise error
+
+    def close(self) -> None:
+        self._http.close()
+
+    def _present_account(self) -> Account:
+        if self._account is None:
+            self._stamps, self._account = self._search()
+        elif self._clock() >= self._looked_s + _LOOK_S:
+            self._looked_s = self._clock()
+            if self._stamps != _stamps(self._account.files):
+                self._search_again()
+        return self._account
+
+    def _login(self) -> tuple[Account, Secret]:
+        account = self._present_account()
+        try:
+            secret = account.secret()
+        except NoCredentials as error:
+            error.transient = self.was_accepted
+            self._search_again()
+            raise
+        if not all(value.isascii() and value.isprintable() for value in secret.values()):
+            raise no_credentials(self.bucket, "a key or token has a character that cannot be sent")
+        self._last = account, secret
+        return self._last
+
+    def _corrected(self, answer: Answer, account: Account, secret: Secret) -> bool:
+        """After a refusal: whether there is another region or other credentials to try."""
+        region = _region_in(answer) if answer.status <= 400 else ""
+        # The answer to HEAD has no code.
+        is_denied = isinstance(faults.refusal(answer, "", None), ObjectDenied) or (answer.status == 400 and not answer.body)
+        if not region and not is_denied:
+            return False
+        with self._lock:
+            if region and region != self.bucket.region:
+                self.bucket, self._account = self.bucket._replace(region=region), None
+            elif is_denied and self._login()[1] == secret:
+                self._search_again()
+            now, present = self._login()
+        return present != secret or (bool(region) and now is not account)
+
+    def _note_time(self, answer: Answer) -> None:
+        if answer.ahead_s is not None and abs(answer.ahead_s - self._ahead_s) > _SKEW_S:
+            self._ahead_s = answer.ahead_s
+            _log.warning("the store's clock differs from this machine's; signing with the store's", by_s=round(answer.ahead_s))
+
+    def _search(self) -> tuple[object, Account]:
+        """The given keys win over the file of keys, and that over the environment. Those of two places are never mixed."""
+        self._looked_s = self._searched_s = self._clock()
+        start, before = self.bucket.cloud.variables, _stamps(())
+        places = (dict(self._keys), _keys_in_file(self.bucket), os.environ)
+        variables = next((one for one in places if any(name.startswith(start) for name in one)), {})
+        account = _ACCOUNTS[self.bucket.scheme](self.bucket, variables, self._profile)
+        return before + _stamps(account.files)[1:], account  # each stamp is older than the reading of its file
+
+    def _search_again(self) -> None:
+        """The old credentials stay if there are no new ones: their file may be half written."""
+        is_changed = self._account is not None and self._stamps != _stamps(self._account.files)
+        if is_changed or self._clock() >= self._searched_s + _LOOK_S:
+            with contextlib.suppress(ObjectStoreError):
+                stamps, account = self._search()
+                account.secret()
+                self._stamps, self._account = stamps, account
+
+
+def _region_in(answer: Answer) -> str:
+    named = _NAMED_REGION.search(answer.body)
+    region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
+    return region if _REGION.fullmatch(region) else ""
+
+
+def _stamps(files: Sequence[str]) -> list[object]:
+    """Of the file of keys, and of these files."""
+
+    def stamp(path: str) -> object:
+        try:
+            found = os.stat(path)
+        except OSError:
+            return None
+        return found.st_ino, found.st_size, found.st_mtime_ns
+
+    return [stamp(path) for path in (os.environ.get(KEYS_VARIABLE, ""), *files)]
+
+
+def _keys_in_file(bucket: Bucket) -> dict[str, str]:
+    """Its lines are NAME=VALUE."""
+    if not (path := os.environ.get(KEYS_VARIABLE)):
+        return {}
+    try:
+        with open(path, errors="replace") as file:
+            lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]
+    except OSError as error:
+        raise no_credentials(bucket, f"cannot read {path}, which {KEYS_VARIABLE} names: {error.strerror}") from None
+    return {name.strip().upper(): value.strip() for name, _, value in lines}

@@ -1,0 +1,105 @@
+"""Google Cloud Storage, through its XML API. google-auth finds the credentials."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any, Final
+
+from crc32c import crc32c
+
+from keelfs.base.log import quiet_library
+from keelfs.objects.cloud.account import Request, Secret, canonical, location, no_credentials, require_tls
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.http import STALL_S
+from keelfs.objects.cloud.signing import Signer
+from keelfs.objects.object_store import ObjectStoreError
+
+_SCOPES: Final = ("https://www.googleapis.com/auth/cloud-platform",)
+_OF_GCLOUD: Final = "~/.config/gcloud/application_default_credentials.json"
+
+
+class GcsAccount:
+    """See Account."""
+
+    def __init__(self, bucket: Bucket, variables: Mapping[str, str], profile: str) -> None:
+        self._bucket = bucket
+        self._key = variables.get("GOOGLE_SERVICE_ACCOUNT_KEY")
+        self._found: Any = None
+        self._project = bucket.owner
+        self._endpoint = canonical(bucket.endpoint or "https://storage.googleapis.com")
+        self.base = f"{self._endpoint}/{bucket.bucket}"
+        self.files = (os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or os.path.expanduser(_OF_GCLOUD),)
+        require_tls(self.base)
+
+    def secret(self) -> Secret:
+        if self._found is None or not self._found.valid:
+            with self._google():
+                from google.auth.transport.requests import Request as Transport
+
+                self._found = self._found or self._search()
+                self._found.refresh(partial(Transport(), timeout=STALL_S))
+        return {"token": self._found.token}
+
+    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+        # Without gzip, the store would unpack an object with that Content-Encoding, and ignore ranges.
+        headers = {**request.headers, "authorization": f"Bearer {secret['token']}", "accept-encoding": "gzip"}
+        if not request.key or request.method == "POST":
+            del headers["accept-encoding"]  # the answer is not an object
+        elif request.method == "PUT":
+            checksum = 0
+            for part in request.body:
+                checksum = crc32c(part, checksum)
+            headers["x-goog-hash"] = f"crc32c={base64.b64encode(checksum.to_bytes(4)).decode()}"
+        return url, headers
+
+    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+        return "GCSStore", {"base_url": self._endpoint}
+
+    def signer(self, secret: Secret) -> Signer:
+        from google.oauth2 import service_account
+
+        found: Any = self._found
+        if not isinstance(self._found, service_account.Credentials):
+            raise ObjectStoreError(
+                "Google Cloud Storage needs the key of a service account to sign URLs: any other identity would have to "
+                "ask Google for each signature. Set GOOGLE_APPLICATION_CREDENTIALS to such a key, or use --data-access direct",
+                transient=False,
+            )
+        scope, identity = "auto/storage/goog4_request", found.signer_email
+        return Signer("GOOG4-RSA-SHA256", "X-Goog-", identity, scope, lambda _, text: found.sign_bytes(text), is_slow=True)
+
+    def creation(self) -> tuple[Request, Request]:
+        project = {"x-goog-project-id": self._project} if self._project else {}
+        return Request("HEAD"), Request("PUT", headers=project, body=location(self._bucket.region))
+
+    def _search(self) -> Any:
+        import google.auth
+        from google.oauth2 import service_account
+
+        quiet_library("google.auth", keep_errors=True)
+        if self._key:  # it may come from a tenant. The other kinds of credentials can read files and run programs
+            load: Any = service_account.Credentials.from_service_account_info
+            found = load(json.loads(self._key), scopes=_SCOPES)
+            project = found.project_id
+        else:
+            found, project = google.auth.default(_SCOPES)
+        self._project = self._project or project or ""
+        return found
+
+    @contextlib.contextmanager
+    def _google(self) -> Iterator[None]:
+        try:
+            from google.auth.exceptions import GoogleAuthError
+        except ImportError:
+            raise ObjectStoreError("gs:// needs another package: pip install 'keelfs[gcs]'", transient=False) from None
+        try:
+            yield
+        except (ValueError, TypeError, AttributeError):  # their texts may quote the key
+            raise no_credentials(self._bucket, "the key is not that of a service account, in JSON") from None
+        except (GoogleAuthError, OSError) as error:
+            raise no_credentials(self._bucket, error.args[0] if isinstance(error, GoogleAuthError) else error) from None

@@ -1,0 +1,164 @@
+"""Transfers through obstore, which does not hold the interpreter lock. No other module imports it.
+
+obstore gets one attempt. After any failure the caller sends the request through its Connection, which sees the whole answer and
+does what obstore cannot (docs/internals/decisions/0091-clouds.md). So nothing here decides what a failure means.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import urlsplit
+
+from keelfs.base.buffers import Buffer, joined
+from keelfs.base.log import get_logger
+from keelfs.objects.cloud import faults, http
+from keelfs.objects.cloud.account import Account, Secret
+from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.object_store import ObjectMissing
+
+T = TypeVar("T")
+
+#: After so many failures in a row, only one request in _TRIAL tries obstore, until one of those succeeds.
+_FAILURES_MAX: Final = 3
+_TRIAL: Final = 32
+_FORKED_WITHOUT_EXEC: Final = 0x40  # among the flags in proc_pid_stat(5)
+_MISSING: Final = re.compile(f"<Code>({'|'.join(faults.MISSING)})</Code>")
+_QUERY: Final = re.compile(r"\?\S*")
+
+_log = get_logger(__name__)
+
+
+def _may_be_inherited() -> bool:
+    try:
+        return bool(int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6]) & _FORKED_WITHOUT_EXEC)
+    except OSError:
+        return True
+
+
+#: The process in which obstore works. Its threads do not survive a fork, and a call in the child would wait for them for ever.
+_PROCESS: Final = None if "obstore" in sys.modules and _may_be_inherited() else os.getpid()
+
+import obstore.store  # noqa: E402 - after the look at sys.modules
+
+
+class Got(NamedTuple):
+    data: memoryview
+    meta: Mapping[str, Any]  # obstore's ObjectMeta
+    attributes: Mapping[str, str]
+
+
+class Native:
+    """Thread-safe. None or False means that the caller must make the request. Keys include the URL's prefix."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._lock = threading.Lock()
+        self._login: object = None
+        self._clients: dict[str, Any] = {}  # by their further settings
+        self._misses = {"get": 0, "put": 0, "delete": 0}  # requests since the last success
+
+    def get(self, key: str, name: str, offset: int, length: int | None, **conditions: str) -> Got | None:
+        """See ObjectStore.get. `conditions`: if_match and version. Raises ObjectMissing with `name`."""
+        span = {"suffix": -offset} if offset < 0 else {"offset": offset} if length is None else (offset, offset + length)
+        options = {**conditions, "range": span} if offset or length else conditions
+
+        def call(client: Any) -> Got:
+            try:
+                answer = client.get(key, options=options)
+            except FileNotFoundError as error:
+                if _MISSING.search(str(error)):  # and not the bucket
+                    raise ObjectMissing(name) from None
+                raise
+            start, end = answer.range
+            if end - start > http.ANSWER_BYTES_MAX or len(data := memoryview(answer.bytes())) != end - start:
+                raise ValueError("the answer has a wrong length")
+            return Got(data[:length], answer.meta, answer.attributes)
+
+        return self._attempt("get", call) if key == key.strip("/") else None  # obstore would drop these slashes
+
+    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> bool:
+        """`settings`: those of obstore that choose a checksum."""
+
+        def call(client: Any) -> bool:
+            try:
+                client.put(key, joined(parts), use_multipart=False)
+            except obstore.exceptions.GenericError as error:
+                if "MissingEtag" not in str(error):  # the store has answered with success, and we need no ETag
+                    raise
+            return True
+
+        return bool(self._attempt("put", call, settings, dict(self._connection.bucket.upload_headers)))
+
+    def delete(self, keys: Sequence[str]) -> bool:
+        """In bulk where the cloud can, and else in parallel."""
+        return bool(self._attempt("delete", lambda client: client.delete(keys) is None))
+
+    def close(self) -> None:
+        self._clients = {}
+
+    def _attempt(
+        self, kind: str, call: Callable[[Any], T], settings: Mapping[str, object] = {}, headers: Mapping[str, str] = {}
+    ) -> T | None:
+        # The first request finds the region, and reports wrong settings without the delay of two attempts.
+        if os.getpid() != _PROCESS or not self._connection.was_accepted:
+            return None
+        if self._misses[kind] >= _FAILURES_MAX:
+            self._misses[kind] += 1
+            if self._misses[kind] % _TRIAL:
+                return None
+        try:
+            result = call(self._client(settings, headers))
+        except (ObjectMissing, KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # a panic of Rust is not an Exception
+            self._misses[kind] += 1
+            if self._misses[kind] == _FAILURES_MAX:
+                why = _QUERY.sub("", str(error).partition("\n")[0].partition("<")[0])[:300]  # without signatures and tokens
+                _log.info("requests through obstore fail; using the slower client until they work", kind=kind, why=why)
+            return None
+        self._misses[kind] = 0
+        return result
+
+    def _client(self, settings: Mapping[str, object], headers: Mapping[str, str]) -> Any:
+        (account, secret), name = self._connection.login(), repr((settings, headers))
+        with self._lock:
+            if self._login != (login := (account.base, self._connection.bucket.region, secret)):
+                self._login, self._clients = login, {}
+            if name not in self._clients:
+                self._clients[name] = _new_client(self._connection.bucket.bucket, account, secret, settings, headers)
+            return self._clients[name]
+
+
+def _new_client(
+    bucket: str, account: Account, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]
+) -> Any:
+    kind, config = account.native(secret)
+    # Without a proxy of ours, obstore would read the environment by rules of its own.
+    proxy = http.proxy_for(account.base)
+    options: dict[str, Any] = {
+        **(
+            {"proxy_url": proxy} if proxy else {"proxy_url": "http://unused", "proxy_excludes": urlsplit(account.base).hostname}
+        ),
+        "allow_http": account.base.startswith("http:"),
+        "connect_timeout": timedelta(seconds=http.CONNECT_S),
+        "read_timeout": timedelta(seconds=http.STALL_S),
+        "timeout": timedelta(seconds=3 * http.STALL_S),
+        "default_headers": dict(headers),
+    }
+    if not options["allow_http"] and (bundle := http.authorities()) is not None:
+        options["root_certificate"] = Path(bundle).read_text(errors="replace")
+    # With a provider, obstore mixes in no credentials from the environment.
+    return getattr(obstore.store, kind)(
+        bucket,
+        config={**config, **settings},
+        client_options=options,
+        retry_config={"max_retries": 0},
+        credential_provider=lambda: {**secret, "expires_at": None},
+    )

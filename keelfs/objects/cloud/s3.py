@@ -1,0 +1,117 @@
+"""Amazon S3 and the stores that imitate it. botocore finds credentials and endpoints, unless they are given."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import hmac
+import os
+from collections.abc import Iterator, Mapping
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl, urlsplit
+
+from keelfs.objects.cloud.account import Request, Secret, canonical, location, no_credentials
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.http import aws_config
+from keelfs.objects.cloud.signing import Signer, stamp_of
+from keelfs.objects.object_store import StoreUrlError
+
+if TYPE_CHECKING:
+    from botocore.session import Session
+
+_DEFAULT_REGION: Final = "us-east-1"
+
+
+class S3Account:
+    """See Account."""
+
+    def __init__(self, bucket: Bucket, variables: Mapping[str, str], profile: str) -> None:
+        self._bucket = bucket
+        self._profile = profile
+        self._given: Secret | None = None
+        self._found: Any = None
+        key, secret = variables.get("AWS_ACCESS_KEY_ID"), variables.get("AWS_SECRET_ACCESS_KEY")
+        if key and secret and not profile:
+            self._given = _secret(key, secret, variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_SECURITY_TOKEN"))
+        self.files = os.path.expanduser(os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")), aws_config()
+        if bucket.endpoint and bucket.path_style:
+            self.base, self._region = f"{canonical(bucket.endpoint)}/{bucket.bucket}", bucket.region or _DEFAULT_REGION
+        else:
+            region = _DEFAULT_REGION if bucket.endpoint else variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION")
+            self.base, self._region = self._resolved(bucket.region or region)
+
+    def secret(self) -> Secret:
+        if self._given is not None:
+            return self._given
+        with self._botocore():
+            self._found = self._found or self._session.get_credentials()
+            if self._found is None:
+                raise no_credentials(self._bucket, "there are none in the environment, in ~/.aws, or from a role")
+            keys = self._found.get_frozen_credentials()
+        return _secret(keys.access_key, keys.secret_key, keys.token)
+
+    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+        digest, stamp = hashlib.sha256(), stamp_of(now_s)
+        for part in request.body:
+            digest.update(part)
+        signed = {"x-amz-content-sha256": digest.hexdigest(), "x-amz-date": stamp}
+        signed |= {name: value for name, value in request.headers.items() if name.startswith("x-amz-")}
+        signed |= {"x-amz-security-token": secret["token"]} if "token" in secret else {}
+        authorization = self.signer(secret).authorization(request.method, url, signed, digest.hexdigest(), stamp)
+        return url, {**request.headers, **signed, "authorization": authorization}
+
+    def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
+        # The second name overrides AWS_ENDPOINT_URL_S3, which obstore would prefer to the first.
+        endpoints = dict.fromkeys(("endpoint", "aws_endpoint_url_s3"), self.base)
+        return "S3Store", {**endpoints, "virtual_hosted_style_request": True, "region": self._region}
+
+    def signer(self, secret: Secret) -> Signer:
+        sign, scope = partial(_sign, secret["secret_access_key"]), f"{self._region}/s3/aws4_request"
+        return Signer("AWS4-HMAC-SHA256", "X-Amz-", secret["access_key_id"], scope, sign, secret.get("token", ""))
+
+    def creation(self) -> tuple[Request, Request]:
+        # The default region is refused as a constraint.
+        return Request("HEAD"), Request("PUT", body=location(None if self._region == _DEFAULT_REGION else self._region))
+
+    @cached_property
+    def _session(self) -> Session:
+        from botocore.session import Session  # here: it takes a quarter of a second
+
+        return Session(profile=self._profile or None)
+
+    def _resolved(self, region: str | None) -> tuple[str, str]:
+        """The URL of the bucket and its region, from a URL that botocore signs. It knows AWS's rules for both."""
+        from botocore.config import Config
+
+        style = "path" if self._bucket.path_style else "auto"
+        config = Config(region_name=region, s3={"addressing_style": style}, signature_version="s3v4")  # type: ignore[arg-type]
+        with self._botocore():
+            keys: Any = {"aws_access_key_id": "-", "aws_secret_access_key": "-"}
+            client: Any = self._session.create_client("s3", endpoint_url=self._bucket.endpoint, config=config, **keys)
+            with contextlib.closing(client):
+                sample = client.generate_presigned_url("get_object", {"Bucket": self._bucket.bucket, "Key": "sample"})
+        scope = dict(parse_qsl(urlsplit(sample).query))["X-Amz-Credential"].split("/")
+        return canonical(sample.partition("/sample?")[0]), scope[-3]
+
+    @contextlib.contextmanager
+    def _botocore(self) -> Iterator[None]:
+        from botocore.exceptions import BotoCoreError, ClientError, ParamValidationError
+
+        try:
+            yield
+        except (ParamValidationError, ValueError) as error:
+            raise StoreUrlError(str(error)) from error
+        except (BotoCoreError, ClientError, OSError, RuntimeError) as error:  # RuntimeError: the renewed keys have expired
+            raise no_credentials(self._bucket, error) from error
+
+
+def _secret(key: str, secret: str, token: str | None) -> Secret:
+    return {"access_key_id": key.strip(), "secret_access_key": secret, **({"token": token.strip()} if token else {})}
+
+
+def _sign(secret: str, scope: str, text: bytes) -> bytes:
+    digest = f"AWS4{secret}".encode()
+    for part in (*scope.encode().split(b"/"), text):
+        digest = hmac.new(digest, part, "sha256").digest()  # hmac.digest would release the interpreter lock
+    return digest

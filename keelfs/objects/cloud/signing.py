@@ -1,0 +1,68 @@
+"""Signs requests with Signature Version 4, which S3 and Google Cloud Storage share.
+
+botocore's own signer is too slow for a server's event loop (docs/internals/decisions/0051-presigned-urls.md). A test compares
+the two.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from urllib.parse import quote, urlsplit
+
+from keelfs.protos.url_limits import URL_LIFE_S
+
+
+def stamp_of(now_s: float) -> str:
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_s))
+
+
+def query_of(parameters: Mapping[str, str]) -> str:
+    """In the canonical form."""
+    return "&".join([f"{name}={quote(value, safe='')}" for name, value in sorted(parameters.items())])
+
+
+@dataclass(frozen=True, slots=True)
+class Signer:
+    """For one store and one set of keys. The names of headers are in lower case."""
+
+    algorithm: str
+    brand: str  # starts the names of the parameters
+    identity: str
+    scope: str  # without the date
+    sign: Callable[[str, bytes], bytes] = field(repr=False)  # the signature for a scope with its date, and a text
+    token: str = field(default="", repr=False)
+    is_slow: bool = False  # too slow for an event loop
+    folder: str = ""  # the URL that keys are relative to
+    ahead_s: float = 0.0  # the store's clock against ours
+
+    def url(self, method: str, key: str, headers: Mapping[str, str], now_s: float) -> str:
+        """A URL for this request alone."""
+        stamp, url = stamp_of(now_s + self.ahead_s), urlsplit(self.folder)
+        signed, brand = dict(sorted({"host": url.netloc, **headers}.items())), self.brand
+        token = f"&{brand}Security-Token={quote(self.token, safe='')}" if self.token else ""
+        query = (
+            f"{brand}Algorithm={self.algorithm}&{brand}Credential={quote(self._credential(stamp), safe='')}&{brand}Date={stamp}"
+            f"&{brand}Expires={URL_LIFE_S}{token}&{brand}SignedHeaders={'%3B'.join(signed)}"
+        )
+        path = quote(key)
+        signature = self._signature(f"{method}\n{url.path}{path}\n{query}", signed, "UNSIGNED-PAYLOAD", stamp)
+        return f"{self.folder}{path}?{query}&{brand}Signature={signature}"
+
+    def authorization(self, method: str, url: str, headers: Mapping[str, str], digest: str, stamp: str) -> str:
+        """The value of that header. `url` is in the canonical form, and `digest` is that of the body."""
+        parts = urlsplit(url)
+        signed = dict(sorted({"host": parts.netloc, **headers}.items()))
+        signature = self._signature(f"{method}\n{parts.path or '/'}\n{parts.query}", signed, digest, stamp)
+        return f"{self.algorithm} Credential={self._credential(stamp)}, SignedHeaders={';'.join(signed)}, Signature={signature}"
+
+    def _credential(self, stamp: str) -> str:
+        return f"{self.identity}/{stamp[:8]}/{self.scope}"
+
+    def _signature(self, target: str, headers: Mapping[str, str], digest: str, stamp: str) -> str:
+        lines, scope = "".join([f"{name}:{value}\n" for name, value in headers.items()]), f"{stamp[:8]}/{self.scope}"
+        request = f"{target}\n{lines}\n{';'.join(headers)}\n{digest}"
+        text = f"{self.algorithm}\n{stamp}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}"
+        return self.sign(scope, text.encode()).hex()

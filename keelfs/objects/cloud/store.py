@@ -1,0 +1,151 @@
+"""An object store in a bucket of any cloud.
+
+obstore moves the bytes (native.py). The Connection makes the other requests, and those that have failed there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Final
+from urllib.parse import urlencode
+
+from keelfs.base.buffers import Buffer
+from keelfs.objects.cloud import faults, listing
+from keelfs.objects.cloud.account import Request
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
+from keelfs.objects.cloud.native import Native
+from keelfs.objects.cloud.signing import Signer
+from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectStoreError, probe
+
+_DELETE_BATCH: Final = 1000
+_ALREADY_OURS: Final = ("BucketAlreadyOwnedByYou", "ContainerAlreadyExists")
+#: obstore's settings for the checksum of an upload to S3. By default it signs a SHA-256, which takes longer than the upload.
+_UNSIGNED: Final = {"unsigned_payload": True}
+_CRC64: Final = {"unsigned_payload": True, "checksum_algorithm": "crc64nvme"}
+_SHA256: Final = {"unsigned_payload": False}
+
+
+class CloudStore:
+    """An ObjectStore and a Container. Thread-safe. `keys` replace the credentials of this process."""
+
+    def __init__(self, bucket: Bucket, *, keys: Keys = ()) -> None:
+        self.bucket = bucket
+        self._connection = Connection(bucket, keys=keys)
+        self._native = Native(self._connection)
+        self._verifies_crc64: bool | None = None
+
+    @property
+    def url(self) -> str:
+        where = {"account": self.bucket.owner if self.bucket.scheme == "az" else "", "endpoint": self.bucket.endpoint}
+        query = urlencode({name: value for name, value in where.items() if value}, safe=":/[]")
+        return self.bucket.name(self.bucket.prefix) + (query and f"?{query}")
+
+    @property
+    def endpoint(self) -> str:
+        """The URL of the bucket at its server."""
+        return self._connection.account().base
+
+    def put(self, key: str, parts: Iterable[Buffer]) -> None:
+        body, name = list(parts), self.bucket.prefix + key
+        checksum = self._connection.retried(self._checksum) if self._connection.was_accepted else None
+        if checksum is None or not self._native.put(name, body, checksum):
+            self._connection.ask(Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body), f"write {key}")
+
+    def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
+        if length is not None and length < 0:
+            raise ValueError(f"no such range: {length} bytes at {offset}")
+        if length == 0:
+            self.size(key)
+            return b""
+        if offset < 0 and not self.bucket.cloud.has_suffix_ranges:
+            offset = max(self.size(key) + offset, 0)
+        name, doing = self.bucket.prefix + key, f"read {key}"
+        if (got := self._native.get(name, key, offset, length)) is not None:
+            return got.data
+        request, connection = Request("GET", name, headers=range_header(offset, length)), self._connection
+        return connection.retried(lambda: range_of(connection.send(request, doing, key, (BEYOND_END,)), offset, length, doing))
+
+    def size(self, key: str) -> int:
+        length = self._connection.ask(Request("HEAD", self.bucket.prefix + key), f"look at {key}", key).headers.get(
+            "content-length", ""
+        )
+        if not length.isdecimal():
+            raise ObjectStoreError(f"cannot look at {key}: the store does not tell its size", transient=False)
+        return int(length)
+
+    def delete(self, keys: Iterable[str]) -> None:
+        names = (self.bucket.prefix + key for key in keys)
+        while batch := list(islice(names, _DELETE_BATCH)):
+            while batch and not (len(batch) > 1 and self._connection.was_accepted):
+                self._delete_one(batch.pop())  # obstore waits for the first accepted request
+            if batch and not self._native.delete(batch):
+                for name in batch:
+                    self._delete_one(name)
+
+    def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        for page in listing.pages(self._connection, self.bucket.prefix + prefix, f"list {prefix or 'the bucket'}"):
+            for one in page:
+                yield ObjectInfo(one.key[len(self.bucket.prefix) :], one.size, one.modified_s)
+
+    def probe(self, reading: str = "") -> None:
+        probe(self, reading)
+
+    def make(self) -> bool:
+        """See Container. It is not an error if the credentials may use the bucket but not look at it."""
+        name, connection = self.bucket.bucket, self._connection
+        look, _ = connection.login()[0].creation()
+        if connection.ask(look, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
+            return False  # writing to it will report any error
+        doing = f"make the bucket {name}, which does not exist"
+        answer = connection.ask(connection.account().creation()[1], doing, expected=(409,))
+        if answer.status == 409 and faults.code_of(answer) not in _ALREADY_OURS:
+            raise faults.refusal(answer, doing, None)
+        return answer.status != 409
+
+    def require_credentials(self) -> None:
+        self._connection.login()
+
+    def signer(self) -> Signer:
+        """With the present keys."""
+        if not (self.bucket.region or self.bucket.endpoint or self._connection.was_accepted):
+            with contextlib.suppress(ObjectStoreError):  # the answer tells the region. A mirror's source may be away
+                self.size("probe-absent")
+        return self._connection.signer()
+
+    def close(self) -> None:
+        self._native.close()
+        self._connection.close()
+
+    def _delete_one(self, name: str) -> None:
+        with contextlib.suppress(ObjectMissing):
+            self._connection.ask(Request("DELETE", name), f"delete {name}", name)
+
+    def _checksum(self) -> Mapping[str, object] | None:
+        """obstore's settings for the cheapest upload that cannot be stored with damage. None if it has none."""
+        has_tls = self._connection.login()[0].base.startswith("https:")
+        if self.bucket.scheme != "s3":
+            return {} if has_tls else None
+        if has_tls:
+            return _UNSIGNED
+        if self._verifies_crc64 is None:
+            self._verifies_crc64 = False  # for the uploads meanwhile
+            self._verifies_crc64 = self._refuses_a_wrong_crc64()
+        return _CRC64 if self._verifies_crc64 else _SHA256
+
+    def _refuses_a_wrong_crc64(self) -> bool | None:
+        """Many stores ignore a checksum that they do not know. None: ask again."""
+        name = f"{self.bucket.prefix}probe-{secrets.token_hex(8)}"
+        headers = {**dict(self.bucket.upload_headers), "x-amz-checksum-crc64nvme": "AAAAAAAAAAA="}
+        try:
+            answer = self._connection.send(Request("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,))
+            if answer.status == 400:
+                return faults.code_of(answer) in faults.DAMAGED
+            self._delete_one(name)
+        except ObjectStoreError as error:
+            return None if error.transient else False
+        return False

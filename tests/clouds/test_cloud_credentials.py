@@ -1,0 +1,156 @@
+"""Where the credentials of each cloud come from, and what happens when they change."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+
+from keelfs.csi.secret import Secret
+from keelfs.objects.cloud import connection
+from keelfs.objects.cloud.account import Request
+from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.store import CloudStore
+from keelfs.objects.object_store import KEYS_VARIABLE, KeysRefused, NoCredentials, ObjectStoreError, StoreUrlError, once
+from keelfs.objects.volume_settings import VolumeSettings, stored_source
+from tests.clouds.fake_store import Call, FakeStore, google_key
+from tests.integration.object_servers import KEY, SECRET
+
+Connect = Callable[[str], CloudStore]
+
+
+@pytest.fixture
+def rotate(fake: FakeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], object]:
+    """Writes a key to the only place that has one."""
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(path := tmp_path / "credentials"))
+    return lambda key: path.write_text(key and f"[default]\naws_access_key_id = {key}\naws_secret_access_key = s\n")
+
+
+def only(key: str, call: Call) -> None:
+    if f"={key}/" not in call.headers["Authorization"]:
+        call.refuse(400, "ExpiredToken")
+
+
+def test_refused_keys_are_read_again(fake: FakeStore, connect: Connect, rotate: Callable[[str], object]) -> None:
+    rotate("first")
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    store.put("x", [b"x"])
+    fake.fault = partial(only, "the-second")
+    with pytest.raises(KeysRefused) as caught:
+        store.get("x")
+    assert caught.value.transient  # the new key has not arrived yet
+    rotate("the-second")
+    assert once(partial(store.get, "x")) == b"x"
+    fake.seen.clear()
+    store.get("x")
+    assert [seen[2] for seen in fake.seen] == [True]
+    assert store.signer().identity == "the-second"
+
+
+def test_changed_keys_are_read_before_they_are_refused(fake: FakeStore, rotate: Callable[[str], object]) -> None:
+    rotate("first")
+    now_s = [0.0]
+    with closing(Connection(Bucket.of(f"s3://bucket?endpoint={fake.endpoint}"), clock=lambda: now_s[0])) as opened:
+        for written, used in (("first", "first"), ("", "first"), ("the-second", "the-second")):  # empty while it is written
+            rotate(written)
+            now_s[0] += 5
+            assert opened.signer().identity == used
+
+
+def test_wrong_or_missing_keys_fail_at_once(fake: FakeStore, connect: Connect, rotate: Callable[[str], object]) -> None:
+    store, fake.fault = connect(f"s3://bucket?endpoint={fake.endpoint}"), partial(only, "right")
+    with pytest.raises(NoCredentials, match="AWS_ACCESS_KEY_ID") as missing:
+        store.probe()
+    rotate("wrong")
+    with pytest.raises(KeysRefused) as wrong:
+        connect(store.url).probe()
+    assert (missing.value.transient, wrong.value.transient, len(fake.seen)) == (False, False, 1)
+
+
+def test_botocore_signs_a_request_the_same(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
+    account, secret = Connection(Bucket.of("s3://bucket?endpoint=https://s3.example:9000/base&region=here")).login()
+    url = f"{account.base}/%C3%A4%20%2B?partNumber=1&uploadId=a%2Fb"
+    _, headers = account.authorize(Request("PUT", headers={"x-amz-meta-mtime": "1"}, body=[b"x"]), url, secret, 1e9)
+    request = AWSRequest("PUT", url, {name: value for name, value in headers.items() if name != "authorization"})
+    request.context["timestamp"] = headers["x-amz-date"]
+    auth = S3SigV4Auth(Credentials(KEY, SECRET), "s3", "here")
+    assert headers["authorization"].endswith(
+        auth.signature(auth.string_to_sign(request, auth.canonical_request(request)), request)
+    )
+    assert headers["x-amz-security-token"] == "a/b+c="
+
+
+def test_a_google_key_from_a_kubernetes_secret(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = Secret.parse({"servers": "a", "insecure": "true", "GOOGLE_SERVICE_ACCOUNT_KEY": google_key(fake.endpoint)})
+    (tmp_path / "keys").write_text(
+        "[default]\n" + "".join(f"{name.lower()}={value}\n" for name, value in secret.store_variables)
+    )
+    monkeypatch.setenv(KEYS_VARIABLE, str(tmp_path / "keys"))
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    store = connect(f"gs://bucket?endpoint={fake.endpoint}&storage_class=NEARLINE")
+    store.put("x", [b"1234", b"56789"])
+    sent = {"authorization": "Bearer token-1", "x-goog-hash": "crc32c=4waSgw==", "x-goog-storage-class": "NEARLINE"}
+    assert sent.items() <= fake.seen[0][3].items()
+    fake.fault = lambda call: call.headers["Authorization"].endswith("-1") and call.refuse(401, "AuthenticationRequired")
+    assert once(partial(store.get, "x")) == b"123456789"
+    assert "X-Goog-Signature=" in store.signer().url("GET", "x", {}, 1e9)
+
+
+def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "token").write_text("of the pod")
+    federation = {"type": "external_account", "audience": "pool", "subject_token_type": "urn:ietf:params:oauth:token-type:jwt"}
+    text = json.dumps(federation | {"token_url": f"{fake.endpoint}/token", "credential_source": {"file": f"{tmp_path}/token"}})
+    (tmp_path / "identity").write_text(text)
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "identity"))
+    monkeypatch.setenv("GOOGLE_CLOUD_PROJECT", "project")
+    store = connect(f"gs://bucket?endpoint={fake.endpoint}")
+    store.probe()
+    assert fake.seen[0][3]["authorization"].startswith("Bearer token-")
+    with pytest.raises(ObjectStoreError, match="needs the key of a service account"):
+        store.signer()
+    # A tenant's Secret must not make the driver send one of its files somewhere.
+    with pytest.raises(NoCredentials):
+        CloudStore(store.bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", text),)).probe()
+
+
+def test_an_azure_identity(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("IDENTITY_ENDPOINT", f"{fake.endpoint}/token")
+    monkeypatch.setenv("IDENTITY_HEADER", "any")
+    connect(f"az://box?account=name&endpoint={fake.endpoint}").probe()
+    assert ({seen[3]["authorization"] for seen in fake.seen}, fake.tokens) == ({"Bearer token-1"}, 1)
+    assert "content-md5" in fake.seen[0][3]
+
+
+def test_an_azure_signature_is_in_no_error(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter2")
+    fake.fault = lambda call: call.reply(403, f"<Error><Code>No</Code><Message>{call.path}</Message></Error>".encode())
+    with pytest.raises(ObjectStoreError, match=r"cannot read x: No$"):
+        connect(f"az://box?account=name&endpoint={fake.endpoint}").get("x")
+
+
+@pytest.mark.parametrize(
+    "url", ["gs://bucket?endpoint=http://far.example", "az://box?account=name&endpoint=http://far.example"]
+)
+def test_a_token_needs_tls(connect: Connect, url: str) -> None:
+    with pytest.raises(StoreUrlError, match="TLS"):
+        connect(url).probe()
+
+
+def test_a_source_in_any_cloud_is_stored_as_version_0_2_accepts_it() -> None:
+    urls = ("s3://b/p?region=x", "gs://b/p", "az://b/p?account=name")
+    stored = list(map(stored_source, urls))
+    assert all(one.startswith("s3://") for one in stored)
+    assert VolumeSettings.parse(json.dumps({"store": "s3://b", "sources": stored})).sources == urls
