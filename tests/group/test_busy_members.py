@@ -20,11 +20,11 @@ from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.transfers import Transfers
 from keelfs.client.group.channel import Channel
 from keelfs.client.group.memory import Share
-from keelfs.client.group.protocol import Op, Request
+from keelfs.client.group.protocol import Op, Request, data_frame
 from keelfs.objects.local_dir import pread_nowait
 from keelfs.objects.object_store import ObjectStoreError
-from tests.group.group_scene import BLOCK, Scene, entry_of, forever
-from tests.waiting import until
+from tests.group.group_scene import BLOCK, Scene, entry_of, forever, intercept
+from tests.waiting import let_pass_async, until
 
 PLACE = Place(1, 0)
 PING = Request(Op.PING, BlockRef(0, 0, 0))
@@ -202,6 +202,45 @@ async def test_an_owner_retries_the_store_but_not_for_long(scene: Scene, monkeyp
     failures[0] = 1000
     assert not await asyncio.wait_for(scene.reads(reader, scene.stored()), 30)
     assert not reader.peers.avoided
+
+
+async def test_an_owner_waits_for_a_slow_store_longer_than_it_retries(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
+) -> None:
+    """Eight owners on one link need seconds for a block. When they gave up, the store sent the model eight times."""
+    monkeypatch.setattr("keelfs.client.group.holdings._RETRYING_S", 0.001)
+    owner, reader = await scene.group(1, 0)
+    entered, get = threading.Event(), owner.holdings._gets[0]  # noqa: SLF001
+    monkeypatch.setattr(owner.holdings, "_gets", [lambda key: (entered.set(), thawed.wait(60), get(key))[2]])
+    reading = asyncio.create_task(scene.reads(reader, scene.stored()))
+    await until(entered.is_set)
+    await let_pass_async(0.05, "longer than the owner retries")
+    thawed.set()
+    assert await reading
+
+
+async def test_a_reader_that_is_cancelled_midway_leaves_no_connection_and_no_memory(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A thread is receiving for it, so its socket must stay open until that has returned."""
+    monkeypatch.setattr("keelfs.client.group.channel._STEP_S", 60)
+    owner, reader = await scene.group(1, 0)
+    steps, advance, was_closed = [], Channel._advance, asyncio.Event()  # noqa: SLF001
+    monkeypatch.setattr(Channel, "_advance", lambda channel, *given: (steps.append(channel), advance(channel, *given))[1])
+
+    async def announces(channel: Channel, _: Request) -> None:
+        await channel.send(data_frame(BLOCK, BLOCK))
+        try:
+            await channel.read(1)
+        finally:
+            was_closed.set()
+
+    intercept(owner, announces)
+    reading = asyncio.create_task(scene.reads(reader, scene.stored()))
+    await until(lambda: steps)
+    reading.cancel()
+    await until(lambda: was_closed.is_set() and steps[0]._sock.fileno() == -1)  # noqa: SLF001
+    assert not reader.memory.used
 
 
 async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 Files leave the disk unverified: the reader verifies them, and asks again with FRESH if they are damaged. While a request waits,
 WAIT frames show that this member is alive. Shortly before the longest wait of any asker is over, it answers NO.
+An answer waits for its share of the memory (memory.py) before it reads the disk.
 """
 
 from __future__ import annotations

@@ -97,7 +97,11 @@ class Channel:
             self._sock.close()
         else:  # a thread still uses the descriptor, whose number must not be given to another file
             self.interrupt()
-            self._step.add_done_callback(lambda step: (step.exception(), self._sock.close()))
+            self._step.add_done_callback(self._close_after)
+
+    def _close_after(self, step: asyncio.Future[int | None]) -> None:
+        step.exception()  # nobody else waits for it
+        self._sock.close()
 
     def interrupt(self) -> None:
         """Make the task that uses the connection fail."""

@@ -43,6 +43,8 @@ _LOADS_MAX: Final = 4096  # including those that wait for memory
 _FULL_S: Final = 10.0
 #: An owner retries a failed request only briefly. Its readers wait, and they retry by themselves for the store's whole timeout.
 _RETRYING_S: Final = 1.0
+#: A request that is only slow gets much longer. If its owner gave up, all readers would send it to the store.
+_REQUEST_S: Final = 60.0
 _WARN_EVERY_S: Final = 30.0
 
 _log = get_logger(__name__)
@@ -88,9 +90,8 @@ class Holdings:
         self._loop = asyncio.get_running_loop()
         self._share = memory.loading
         self._threads = Workers("group-fetch", 2 * settings.requests_max)
-        self.requests = StoreRequests(
-            self._threads, LoopClock(), at_once=settings.requests_max, timeout_s=_RETRYING_S, pace=pace
-        )
+        timeout_s = min(settings.store.timeout_s, _REQUEST_S)
+        self.requests = StoreRequests(self._threads, LoopClock(), at_once=settings.requests_max, timeout_s=timeout_s, pace=pace)
         self._loads: Lingering[Load] = Lingering(memory.loaded)
         self.loading = self._loads.get
         self._tasks = BackgroundTasks()
@@ -211,13 +212,15 @@ class Holdings:
         key, urls = self._objects.key(*ref), self._urls
         if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
             return held  # this mount has fetched it for itself
+        until_s = self._loop.time() + _RETRYING_S
         try:
             for get in self._gets:
                 if urls is not None and urls.is_used and (place is None or not await urls.for_reading(ref, place)):
                     break
                 with contextlib.suppress(UrlNeeded):
                     with self._peers.peer_timeout.own_fetch(ref):
-                        data = await self.requests.retried(partial(self.requests.send, partial(get, key), ref.size))
+                        attempt = partial(self.requests.send, partial(get, key), ref.size)
+                        data = await self.requests.retried(attempt, lambda: self._loop.time() >= until_s)
                     self.fetched_bytes += len(data)
                     if held := await self._threads.run(self._hashed, key, data):
                         return held
