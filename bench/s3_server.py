@@ -30,6 +30,11 @@ class Answer(NamedTuple):
     body: bytes = b""
     headers: str = ""  # each line ends with CRLF
 
+    def encoded(self, method: str) -> tuple[bytes, bytes]:
+        """The head and the body, as they are sent."""
+        head = f"HTTP/1.1 {self.status.value} {self.status.phrase}\r\nContent-Length: {len(self.body)}\r\n"
+        return f"{head}{_HEADERS}{self.headers}\r\n".encode(), b"" if method == "HEAD" else self.body
+
 
 class Bucket:
     """Answers the path-style requests that KeelFS and JuiceFS make."""
@@ -98,10 +103,9 @@ class Bucket:
                 if "expect" in headers:
                     await asyncio.sleep(DELAY_S)  # a round trip of its own
                     writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-                status, body, more = self.answer(method, target, headers, await reader.readexactly(length))
+                answer = self.answer(method, target, headers, await reader.readexactly(length))
                 await asyncio.sleep(DELAY_S)
-                head = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Length: {len(body)}\r\n{_HEADERS}{more}\r\n"
-                writer.writelines((head.encode(), b"" if method == "HEAD" else body))
+                writer.writelines(answer.encoded(method))
                 await writer.drain()
 
 

@@ -1,0 +1,138 @@
+"""An S3 server in memory, behind a proxy that disturbs one request in twenty and refuses expired keys."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import re
+import select
+import socket
+import struct
+import threading
+from collections import Counter
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Final, Self
+
+from bench.s3_server import Answer, Bucket
+from tests.waiting import let_pass
+
+SHARE: Final = 0.05
+#: Each fault, and the methods that it can hit.
+FAULTS: Final = {
+    "cut": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # the store acts, and the connection is reset in the middle of the answer
+    "stall": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # the same, after a long silence
+    "delay": ("GET", "PUT", "POST", "DELETE", "HEAD"),
+    "throttle": ("GET", "PUT", "POST", "DELETE", "HEAD"),  # 503 SlowDown
+    "trickle": ("GET",),  # the answer comes at a low rate
+    "damaged answer": ("GET",),
+    "damaged request": ("PUT",),
+}
+_TRICKLES: Final = 16
+
+
+class UnreliableS3(ThreadingHTTPServer):
+    """Faults begin with `disturb`. `faults` counts them by name; `used` and `refused` count requests by their access key."""
+
+    request_queue_size = 256
+
+    def __init__(self, seed: int, stall_s: float) -> None:
+        """Delays last up to a tenth of `stall_s`."""
+        super().__init__(("127.0.0.1", 0), _Request)
+        self.url = f"s3://bucket?endpoint=http://127.0.0.1:{self.server_port}"
+        self.bucket, self.stall_s, self.chance = Bucket(), stall_s, random.Random(seed)
+        self.lock = threading.Lock()
+        self.expired: set[str] = set()
+        self.faults: Counter[str] = Counter()
+        self.used: Counter[str] = Counter()
+        self.refused: Counter[str] = Counter()
+        self._share = 0.0
+
+    def disturb(self, share: float = SHARE) -> None:
+        self._share = share
+
+    def fault_for(self, method: str) -> str:
+        """Empty for none. Faults that have not happened yet come first, so that a short run has them all."""
+        if self.chance.random() >= self._share:
+            return ""
+        possible = [fault for fault, methods in FAULTS.items() if method in methods]
+        unseen = [fault for fault in possible if not self.faults[fault]]
+        fault = unseen[-1] if unseen else self.chance.choice(possible)
+        self.faults[fault] += 1
+        return fault
+
+    def damaged(self, data: bytes) -> bytes:
+        at = self.chance.randrange(len(data))
+        return data[:at] + bytes([data[at] ^ 1 << self.chance.randrange(8)]) + data[at + 1 :]
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+def _refusal(status: HTTPStatus, code: str) -> Answer:
+    return Answer(status, f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode())
+
+
+def _has_checksum(headers: dict[str, str]) -> bool:
+    """Whether S3 could notice damage to the body. Otherwise it stores what arrives."""
+    is_signed = re.fullmatch("[0-9a-f]{64}", headers.get("x-amz-content-sha256", ""))
+    return bool(is_signed) or any(re.match("content-md5|x-amz-checksum-(crc|sha)", name) for name in headers)
+
+
+class _Request(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    server: UnreliableS3
+
+    def log_message(self, format: str, *args: object) -> None:
+        pass
+
+    def handle(self) -> None:
+        with contextlib.suppress(ConnectionError):  # a client that has another answer hangs up
+            super().handle()
+
+    def _serve(self) -> None:
+        headers = {name.lower(): value for name, value in self.headers.items()}
+        length = int(headers.get("content-length", 0))
+        if len(body := self.rfile.read(length)) == length:
+            with self.server.lock:
+                fault, answer = self._decide(headers, body)
+            self._send(fault, answer)
+
+    do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = _serve
+
+    def _decide(self, headers: dict[str, str], body: bytes) -> tuple[str, Answer]:
+        server, key = self.server, headers["authorization"].partition("Credential=")[2].partition("/")[0]
+        if key in server.expired:
+            server.refused[key] += 1
+            return "", _refusal(HTTPStatus.BAD_REQUEST, "ExpiredToken")
+        server.used[key] += 1
+        fault = server.fault_for(self.command)
+        if fault == "throttle":
+            return fault, _refusal(HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown")
+        if fault == "damaged request":
+            if _has_checksum(headers):
+                return fault, _refusal(HTTPStatus.BAD_REQUEST, "BadDigest")
+            body = server.damaged(body)
+        answer = server.bucket.answer(self.command, self.path, headers, body)
+        return fault, answer._replace(body=server.damaged(answer.body)) if fault == "damaged answer" else answer
+
+    def _send(self, fault: str, answer: Answer) -> None:
+        whole, pause_s = b"".join(answer.encoded(self.command)), self.server.chance.random() * self.server.stall_s / 10
+        if fault in ("cut", "stall"):
+            self.wfile.write(whole[: len(whole) // 2])
+            if fault == "stall":  # until the client hangs up, at the latest
+                select.select([self.connection], [], [], self.server.stall_s)
+            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.connection.close()
+            self.close_connection = True
+            return
+        step = len(whole) // (_TRICKLES if fault == "trickle" else 1)
+        for start in range(0, len(whole), step):
+            if fault in ("delay", "trickle"):
+                let_pass(pause_s * step / len(whole), "the fault")
+            self.wfile.write(whole[start : start + step])
