@@ -525,7 +525,7 @@ def _local_file(target: Any) -> Iterator[IO[bytes]]:
         with open(target, "wb") as file:
             yield file
         return
-    os.makedirs(directory := os.path.dirname(target) or ".", exist_ok=True)
+    os.makedirs(directory := os.path.dirname(os.fsdecode(target)) or ".", exist_ok=True)
     draft = os.path.join(directory, f".keelfs-download-{secrets.token_hex(8)}")
     try:
         with open(draft, "xb") as file:

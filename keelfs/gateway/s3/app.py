@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from starlette.types import Receive, Scope, Send
 
-    from keelfs.base.buffers import Buffer
     from keelfs.gateway.s3.call import Memory
     from keelfs.gateway.tenants import Tenants
 
@@ -128,7 +127,9 @@ class S3Gateway:
                 await respond(send, reply.status, headers, reply.body)
                 return
             await begin(send, reply.status, headers)
-            await _stream(scope, send, first, reply)
+            await send({"type": "http.response.body", "body": first, "more_body": True})
+            del first  # a view keeps its whole block in memory
+            await _stream(scope, send, reply)
 
     async def _handle(self, scope: Scope, receive: Receive, stack: contextlib.ExitStack) -> Reply:
         request, now_s = Request.of(scope), self._clock()
@@ -148,9 +149,8 @@ class S3Gateway:
         return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, time.monotonic(), stack))
 
 
-async def _stream(scope: Scope, send: Send, first: Buffer, reply: Reply) -> None:
+async def _stream(scope: Scope, send: Send, reply: Reply) -> None:
     try:
-        await send({"type": "http.response.body", "body": first, "more_body": True})
         while reply.stream is not None and not is_gone(scope) and (piece := await anext(reply.stream, b"")):
             await send({"type": "http.response.body", "body": piece, "more_body": True})
     except FsError as error:
