@@ -17,6 +17,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -29,6 +30,8 @@ from tests.api import careless_program
 from tests.api.careless_program import DATA
 from tests.cluster import Cluster
 from tests.fuse.users import User, as_user, refusal_to
+from tests.integration.object_servers import CREDENTIALS
+from tests.transfer.lake import Lake
 from tests.waiting import DEADLINE_S, wait_for
 
 ROOT = User(0, 0)
@@ -159,6 +162,33 @@ def test_an_exit_stores_files_when_python_starts_no_more_threads(volume: keelfs.
 
     as_user(ROOT, leave)
     assert (here / "file").read_bytes() == DATA
+
+
+def test_forked_workers_and_an_exit_lose_nothing_in_a_bucket(cluster: Cluster, moto: int, tmp_path: Path) -> None:
+    """The threads of the data path and of the S3 client do not exist in a child, and do not delay an exit."""
+    program = """if True:
+        import keelfs, multiprocessing, sys
+        volume, data = keelfs.Volume(sys.argv[1], cache_dir=sys.argv[2]), bytes(range(256)) * 20_000
+        def work(name):
+            global left_open
+            assert volume.read_bytes(name) == data
+            (left_open := volume.open(name + "-copy", "wb")).write(data)
+        if sys.argv[3] == "write":
+            for name in ("parent", "child"):
+                volume.write_bytes(name, data)
+            work("parent")
+            (child := multiprocessing.get_context("fork").Process(target=work, args=["child"])).start()
+            child.join()
+            sys.exit(child.exitcode)
+        assert volume.read_bytes("parent-copy") == volume.read_bytes("child-copy") == data
+    """
+    url, env = cluster.url_of("bucket"), os.environ | cluster.env | CREDENTIALS
+    with contextlib.closing(Lake(moto)) as lake:
+        run = partial(subprocess.run, env=env, timeout=4 * DEADLINE_S, capture_output=True, check=False)
+        assert run([sys.executable, "-m", "keelfs", "format", url, "--store", lake.url()]).returncode == 0
+        for step in ("write", "read"):
+            done = run([sys.executable, "-c", program, url, tmp_path / step, step])
+            assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_a_child_cannot_use_the_parents_writers_or_grpc(volume: keelfs.Volume, here: Path) -> None:
