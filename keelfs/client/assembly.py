@@ -22,7 +22,7 @@ from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import cancel_all
-from keelfs.client.blocks.block_cache import BlockCache, unless_it_hangs
+from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
@@ -289,7 +289,7 @@ async def _join_group(
         return None
     from keelfs.client.group.cache_group import CacheGroup  # here: most mounts need none of its imports
 
-    seed = await group_seed(config.cache, place)
+    seed = await group_seed(cache, place)
     group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)
     stack.push_async_callback(group.close)
     group.peers.connect_ahead()
@@ -308,9 +308,10 @@ async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextli
     return cache
 
 
-async def group_seed(settings: CacheSettings, place: str) -> int:
-    """See `seed_of`. If the disk hangs, any number will do."""
-    return await unless_it_hangs(lambda: seed_of(settings.directories[0], place)) or secrets.randbits(64)
+async def group_seed(cache: BlockCache | None, place: str) -> int:
+    """See `seed_of`. Without the first disk, any number will do."""
+    seed = cache and await cache.run_on(cache.disks[0], lambda disk: seed_of(disk.directory, place))
+    return seed or secrets.randbits(64)
 
 
 def cache_identity(settings: VolumeSettings, volume_id: int) -> str:

@@ -68,7 +68,7 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     data = DataSettings(
         prefix, volume.block_bytes, buffer_bytes=buffer_bytes, origins=volume.origins, uuid=volume.uuid, store=config.store
     )
-    group = CacheGroup(config.group, await group_seed(config.cache, ""), meta, store, data, cache, store.urls)
+    group = CacheGroup(config.group, await group_seed(cache, ""), meta, store, data, cache, store.urls)
     stack.push_async_callback(group.close)
     await group.start()
     if group.membership.refusal:

@@ -205,6 +205,7 @@ async def unless_it_hangs(call: Callable[[], T]) -> T | None:
     result = thread.run(call)
     thread.close()
     try:
-        return await asyncio.wait_for(result, TIMEOUT_TICKS * TICK_S)
+        async with asyncio.timeout(TIMEOUT_TICKS * TICK_S):
+            return await result
     except TimeoutError:
         return None
