@@ -310,7 +310,7 @@ async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextli
 
 async def group_seed(cache: BlockCache | None, place: str) -> int:
     """See `seed_of`. Without the first disk, any number will do."""
-    seed = cache and await cache.run_on(cache.disks[0], lambda disk: seed_of(disk.directory, place))
+    seed = None if cache is None else await cache.run_on(cache.disks[0], lambda disk: seed_of(disk.directory, place))
     return seed or secrets.randbits(64)
 
 
