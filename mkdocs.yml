@@ -56,6 +56,7 @@ nav:
   - Guides:
       - First steps:
           - guides/install.md
+          - guides/clouds.md
           - guides/share-a-directory.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md

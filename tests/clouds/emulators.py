@@ -37,6 +37,7 @@ PREFIX: Final = CACHE / f"clouds-{hashlib.sha256(repr((_CONDA, _NPM, _PYPI, sys.
 #: Starts a Python that has the packages of _PYPI.
 PYTHON: Final = ("env", f"PYTHONPATH={PREFIX}/python", sys.executable)
 _NODE: Final = ("env", f"PATH={PREFIX}/bin:{os.defpath}")
+_EMPTY_UPLOAD: Final = b"--b\r\n\r\n{}\r\n--b\r\nContent-Type: application/octet-stream\r\n\r\n\r\n--b--"
 _AZURE_KEY: Final = base64.b64encode(b"the key of the account").decode()
 
 
@@ -95,9 +96,9 @@ class Emulators(ExitStack):
     @cached_property
     def _minio(self) -> int:
         (folder := self._folder / "certs").mkdir()
-        for name in ("public.crt", "private.key"):
-            shutil.copy(self._certificate, folder / name)
-        (folder / "public.crt").write_text(self._certificate.read_text().partition("-----BEGIN PRIVATE")[0])
+        public, begin, private = self._certificate.read_text().partition("-----BEGIN PRIVATE")
+        (folder / "public.crt").write_text(public)
+        (folder / "private.key").write_text(begin + private)
         return self.start_minio(f"--certs-dir={folder}")
 
     @cached_property
@@ -152,7 +153,11 @@ class _XmlFront(FakeStore):
         if call.command == "PUT":
             if status == 200 and call.headers["x-goog-if-generation-match"] == "0":
                 return call.refuse(412, "PreconditionFailed")
-            self._ask("PUT", path, call.body, {"Content-Type": "application/octet-stream"})
+            if call.body:
+                self._ask("PUT", path, call.body, {"Content-Type": "application/octet-stream"})
+            else:  # its XML API fails at an empty body
+                upload = f"/upload{resource.partition('/o/')[0]}/o?uploadType=multipart&name={quote(call.key)}"
+                self._ask("POST", upload, _EMPTY_UPLOAD, {"Content-Type": "multipart/related; boundary=b"})
             if mtime := call.headers["x-goog-meta-mtime"]:
                 self._json("PATCH", resource, {"metadata": {"mtime": mtime}})
             return call.reply(200, headers={"ETag": '"any"'})

@@ -7,12 +7,18 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
+from keelfs.admin.node import bucket_keys
+from keelfs.client.blocks.url_source import Urls
+from keelfs.client.data.presigned import PresignedStore
+from keelfs.csi.node import credentials as node
+from keelfs.csi.node.mount_pod import _variables
 from keelfs.csi.secret import Secret
 from keelfs.objects.cloud import connection
 from keelfs.objects.cloud.account import Request
@@ -67,6 +73,28 @@ def test_changed_keys_are_read_before_they_are_refused(fake: FakeStore, rotate: 
             assert opened.signer().identity == used
 
 
+async def test_a_server_signs_with_new_keys_and_a_mount_waits_for_them(
+    fake: FakeStore, rotate: Callable[[str], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bucket_keys, "_KEYS_S", 0.0)
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    url = f"s3://bucket?endpoint={fake.endpoint}&sse=AES256"
+    volume = bucket_keys.BucketKeys().of_volume("v", json.dumps({"store": url}), "cluster")
+    fake.fault = lambda call: "=first%2F" in call.path and call.refuse(403, "InvalidAccessKeyId")
+
+    async def upload(key: str) -> None:
+        rotate(key)
+        signed = tuple((await volume.probe(writing=False, relaying=False)).get)
+        with closing(PresignedStore([url], mock.Mock(known=lambda _: Urls(signed, signed, 0)))) as store:
+            store.put("x", [b"x"])
+
+    with pytest.raises(ObjectStoreError) as caught:
+        await upload("first")
+    assert caught.value.transient
+    await upload("the-second")
+    assert fake.seen[-1][3]["x-amz-server-side-encryption"] == "AES256"
+
+
 def test_wrong_or_missing_keys_fail_at_once(fake: FakeStore, connect: Connect, rotate: Callable[[str], object]) -> None:
     store, fake.fault = connect(f"s3://bucket?endpoint={fake.endpoint}"), partial(only, "right")
     with pytest.raises(NoCredentials, match="AWS_ACCESS_KEY_ID") as missing:
@@ -95,10 +123,9 @@ def test_a_google_key_from_a_kubernetes_secret(
     fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = Secret.parse({"servers": "a", "insecure": "true", "GOOGLE_SERVICE_ACCOUNT_KEY": google_key(fake.endpoint)})
-    (tmp_path / "keys").write_text(
-        "[default]\n" + "".join(f"{name.lower()}={value}\n" for name, value in secret.store_variables)
-    )
-    monkeypatch.setenv(KEYS_VARIABLE, str(tmp_path / "keys"))
+    state = mock.Mock(put=lambda name, text: (tmp_path / name).write_text(text))
+    node.Credentials(secret, {}).write_for_pod(state, tmp_path, mock.Mock(), mock.Mock())
+    monkeypatch.setenv(KEYS_VARIABLE, _variables(secret)[KEYS_VARIABLE].replace("/state", str(tmp_path)))
     monkeypatch.setattr(connection, "_LOOK_S", 0.0)
     store = connect(f"gs://bucket?endpoint={fake.endpoint}&storage_class=NEARLINE")
     store.put("x", [b"1234", b"56789"])

@@ -24,7 +24,8 @@ from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.object_store import KeysRefused, ObjectDenied, ObjectMissing, ObjectStoreError, ObjectStoreFull, once
 from tests.clouds.fake_store import Call, FakeStore, certificates
-from tests.integration.object_servers import SECRET, free_port
+from tests.cluster import Cluster
+from tests.integration.object_servers import CREDENTIALS, SECRET, free_port
 from tests.waiting import DEADLINE_S
 
 Connect = Callable[[str], CloudStore]
@@ -351,3 +352,27 @@ def test_a_fork_and_an_exit_with_threads_in_obstore(fake: FakeStore, first_user:
         ("parent", True),
         ("child", False),
     }
+
+
+_LOADER = """
+import multiprocessing, sys, keelfs
+volume = keelfs.Volume(sys.argv[1])
+def size(name):
+    with volume.open(name, "rb") as file:
+        return len(file.read())
+for name in "abc":
+    with volume.open(name, "wb") as file:
+        file.write(bytes(1 << 20))
+with multiprocessing.get_context("fork").Pool(2) as workers:
+    print(*workers.map_async(size, "abc").get(60))
+"""
+
+
+def test_forked_workers_of_a_program_read_from_a_bucket(fake: FakeStore, home: Path) -> None:
+    """As those of PyTorch's DataLoader do."""
+    with Cluster(home, store=f"s3://bucket?endpoint={fake.endpoint}", env=CREDENTIALS) as cluster:
+        cluster.start()
+        command, env = [sys.executable, "-c", _LOADER, cluster.url], {**cluster.env, "KEELFS_CACHE_SIZE": "0"}
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert done.stdout.split() == [str(1 << 20)] * 3, done.stderr
+    assert {(method, native) for method, key, native, _ in fake.seen if "/chunks/" in key} == {("PUT", True), ("GET", False)}

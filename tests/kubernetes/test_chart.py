@@ -44,6 +44,14 @@ def test_the_reference_names_every_value() -> None:
     assert not missing
 
 
+def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> None:
+    identity = '--set-json=meta.serviceAccountAnnotations={"azure.workload.identity/client-id": "id"}'
+    done = helm("template", "keelfs", str(CHART), *EXAMPLE, "--set=store.url=az://box?account=name", identity)
+    pods = [one["spec"]["template"] for one in yaml.safe_load_all(done.stdout) if one and "template" in one.get("spec", {})]
+    labelled = [pod for pod in pods if pod["metadata"]["labels"].get("azure.workload.identity/use") == "true"]
+    assert {pod["spec"]["serviceAccountName"] for pod in labelled} == {"keelfs-meta", "keelfs-setup"}
+
+
 @pytest.mark.parametrize(
     ("setting", "message"),
     [

@@ -85,16 +85,20 @@ class Native:
 
     def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> bool:
         """`settings`: those of obstore that choose a checksum."""
+        bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
+        # For Azure, obstore signs only the headers that it has made itself.
+        storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
+        attributes = {"Storage-Class": storage_class} if storage_class else None
 
         def call(client: Any) -> bool:
             try:
-                client.put(key, joined(parts), use_multipart=False)
+                client.put(key, joined(parts), use_multipart=False, attributes=attributes)
             except obstore.exceptions.GenericError as error:
                 if "MissingEtag" not in str(error):  # the store has answered with success, and we need no ETag
                     raise
             return True
 
-        return bool(self._attempt("put", call, settings, dict(self._connection.bucket.upload_headers)))
+        return bool(self._attempt("put", call, settings, headers))
 
     def delete(self, keys: Sequence[str]) -> bool:
         """In bulk where the cloud can, and else in parallel."""
