@@ -245,7 +245,7 @@ def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> 
         options = (*key, *group, "--group-weight", 0, "--cache-size", 0)
         (server.mount("writer", *options, url=url) / "file").write_bytes(data)
         server.unmount("writer")
-        wait_for(lambda: any(cache.rglob(f"*_{len(data)}")), "the member to have the block")
+        wait_for(lambda: any(cache.rglob(f"*_{len(data)}.group")), "the member to have the block")
         top = server.mount("reader", *options, url=url)
         server.objects(f"*_{len(data)}").pop().unlink()
         with open(top / "file", "rb", buffering=0) as file:

@@ -103,6 +103,21 @@ async def test_an_owner_whose_disk_hangs_still_answers(
     assert await reading
 
 
+async def test_an_answer_that_waits_for_several_things_in_a_row_is_never_silent_for_long(scene: Scene) -> None:
+    [owner], sent, now_s = await scene.group(1), [], [0.0]
+    owner.answers._loop = SimpleNamespace(time=lambda: now_s[0])  # noqa: SLF001
+
+    async def send(frame: bytes) -> None:
+        sent.append(now_s[0])
+
+    async def takes_12_s() -> None:  # a frame is due every 15 s
+        now_s[0] += 12
+
+    for _ in range(5):
+        await owner.answers._wait_for(SimpleNamespace(send=send, until_s=1000), asyncio.create_task(takes_12_s()))  # noqa: SLF001
+    assert sent == [24, 36, 48, 60]
+
+
 async def test_an_owner_without_a_disk_in_service_passes_blocks_on(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     monkeypatch.setattr("keelfs.client.blocks.block_cache.BlockCache.run", lambda *_: asyncio.create_task(asyncio.sleep(0)))

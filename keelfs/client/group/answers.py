@@ -189,13 +189,15 @@ class Answers:
             await channel.send(YES if await self._wait_for(channel, load.is_kept) else NO)
 
     async def _wait_for(self, channel: Channel, future: asyncio.Future[T]) -> T | None:
-        """The future's result, or None if the asker cannot wait that long."""
+        """The future's result, or None if the asker cannot wait that long. WAIT frames follow the clock, because an answer may
+        wait for several things in a row, and for each only briefly."""
         silence_s = self._settings.silence_s
         while not future.done():
-            left_s = channel.until_s - silence_s - self._loop.time()
+            now_s = self._loop.time()
+            left_s, frame_s = channel.until_s - silence_s - now_s, silence_s / 4 - now_s % (silence_s / 4)
             if left_s <= 0:
                 return None
-            await asyncio.wait([future], timeout=min(silence_s / 4, left_s))
-            if not future.done():
+            await asyncio.wait([future], timeout=min(frame_s, left_s))
+            if not future.done() or self._loop.time() >= now_s + frame_s:
                 await channel.send(WAIT)
         return future.result()

@@ -47,7 +47,7 @@ from keelfs.objects.object_store import ObjectStore
 
 _JOIN_S: Final = 3.0
 _LISTEN_AGAIN_S: Final = 1.0
-_NETWORK_THREADS: Final = 16
+_NETWORK_THREADS: Final = 64  # most of them wait
 _VERIFYING_THREADS: Final = 8
 _TRAILERS_MAX: Final = 1024
 

@@ -27,8 +27,10 @@ from keelfs.objects.cipher import TAG_BYTES
 _LENGTH: Final = struct.Struct("<I")
 _RECORD_BYTES: Final = 256 << 10  # of bulk data; it fits into a core's cache
 _HANDSHAKE_BYTES: Final = 128  # read at once; the first request usually comes with the last proof
-#: A thread waits this long for the network in all. Then the event loop takes over the wait.
-_STEP_S: Final = 0.005
+_PROGRESS_BYTES: Final = 4 * _RECORD_BYTES
+#: A thread works on one transfer for this long. Then it makes way for others, and the event loop checks the timeouts. On a busy
+#: machine each such change takes long, and short steps would move only one socket buffer each.
+_STEP_S: Final = 0.1
 _CHANGED: Final = "its data fails authentication, so it was changed on the way"
 
 
@@ -61,7 +63,7 @@ class Channel:
         self._sock = sock
         self._threads = threads
         self._inbox = b""  # received, and not yet read
-        self._step: asyncio.Future[int | None] | None = None
+        self._step: asyncio.Future[bool] | None = None
         self._fd = sock.fileno()
         self._loop = asyncio.get_running_loop()
         self._is_watched = False
@@ -99,7 +101,7 @@ class Channel:
             self.interrupt()
             self._step.add_done_callback(self._close_after)
 
-    def _close_after(self, step: asyncio.Future[int | None]) -> None:
+    def _close_after(self, step: asyncio.Future[bool]) -> None:
         step.exception()  # nobody else waits for it
         self._sock.close()
 
@@ -163,35 +165,26 @@ class Channel:
     # bulk data
 
     async def receive_bulk(self, view: memoryview, on_progress: Callable[[int], None]) -> None:
-        """Fill all of `view`. `on_progress` gets the number of new bytes, once they are authenticated."""
-        await self._move(self._receiving_bulk(view), POLLIN, len(view), on_progress)
+        """Fill all of `view`. `on_progress` gets the number of new bytes, on the event loop, once they are authenticated."""
+        await self._move(self._receiving_bulk(view, on_progress), POLLIN)
 
     async def send_bulk(self, data: Buffer) -> None:
-        await self._move(self._sending_bulk(memoryview(data)), POLLOUT, len(data), lambda count: None)
+        await self._move(self._sending_bulk(memoryview(data)), POLLOUT)
 
-    async def _move(self, moves: Iterator[int], event: int, size: int, on_progress: Callable[[int], None]) -> None:
-        before = 0
+    async def _move(self, moves: Iterator[None], event: int) -> None:
         while True:
             self._step = self._threads.run(self._advance, moves, event)
-            done = await asyncio.shield(self._step)
-            if done is None:
-                return on_progress(size - before)
-            if done > before:
-                on_progress(done - before)
-                before = done
+            if await asyncio.shield(self._step):
+                return
             await self._until_ready(event)
 
-    def _advance(self, moves: Iterator[int], event: int) -> int | None:
-        """In a thread. `moves` yields the bytes that are done whenever the socket would block. Returns them, or None if all."""
-        until_s = time.monotonic() + _STEP_S
-        for done in moves:
-            left_s = until_s - time.monotonic()
-            if left_s <= 0 or not self._is_ready(event, left_s):
-                return done
-        return None
+    def _advance(self, moves: Iterator[None], event: int) -> bool:
+        """In a thread. `moves` yields whenever the socket would block. Returns whether it has ended."""
+        until_s = time.monotonic() + min(_STEP_S, self.silence_s / 8)
+        return all((left_s := until_s - time.monotonic()) > 0 and self._is_ready(event, left_s) for _ in moves)
 
-    def _receiving_bulk(self, view: memoryview) -> Iterator[int]:
-        records = self.receiving
+    def _receiving_bulk(self, view: memoryview, on_progress: Callable[[int], None]) -> Iterator[None]:
+        records, unreported = self.receiving, 0
         scratch = view if records is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
         for at in range(0, len(view), _RECORD_BYTES):
             piece = view[at : at + _RECORD_BYTES]
@@ -200,11 +193,15 @@ class Channel:
             record[: len(early)] = early
             rest = record[len(early) :]
             while rest and (rest := rest[self._received_into(rest) :]):
-                yield at
+                yield
             if records is not None and not records.decrypt_into(record, piece):
                 raise MemberFailed(_CHANGED)
+            unreported += len(piece)
+            if unreported == _PROGRESS_BYTES or at + len(piece) == len(view):
+                self._loop.call_soon_threadsafe(on_progress, unreported)
+                unreported = 0
 
-    def _sending_bulk(self, view: memoryview) -> Iterator[int]:
+    def _sending_bulk(self, view: memoryview) -> Iterator[None]:
         records = self.sending
         scratch = view if records is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
         for at in range(0, len(view), _RECORD_BYTES):
@@ -213,7 +210,7 @@ class Channel:
                 rest = scratch[: len(piece) + TAG_BYTES]
                 records.encrypt_into(piece, rest)
             while rest := rest[self._sent(rest) :]:
-                yield at
+                yield
 
     # system calls: none of them waits, and they move nothing if they would have to
 
