@@ -139,7 +139,7 @@ def test_delays_are_bounded_with_a_full_disk_frozen_members_and_a_failover(home:
     with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--block-size", "512KiB")
         (home / "full.cache").mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", home / "full.cache"], check=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=128k", "none", home / "full.cache"], check=True)
         stack.callback(subprocess.run, ["umount", "-l", home / "full.cache"], check=True)
         _, frozen, killed = (stack.enter_context(cache(cluster, name)) for name in ("full", "frozen", "killed"))
         (cluster.mount("writer") / "model").write_bytes(DATA)
