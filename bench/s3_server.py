@@ -78,9 +78,11 @@ class Bucket:
     def _whole(self, method: str, prefix: str, body: bytes) -> Answer:
         """Requests to the bucket: delete several objects, list in one page, or create it."""
         if method == "POST":
-            for key in re.findall(r"<Key>(.*?)</Key>", body.decode()):
+            keys = re.findall(r"<Key>(.*?)</Key>", body.decode())
+            for key in keys:
                 self._objects.pop(unescape(key), None)
-            return Answer(body=b"<DeleteResult/>")
+            deleted = "".join(f"<Deleted><Key>{key}</Key></Deleted>" for key in keys)
+            return Answer(body=f"<DeleteResult>{deleted}</DeleteResult>".encode())
         if method != "GET":
             return Answer()
         items = "".join(
