@@ -1,23 +1,29 @@
 """Threads that make blocking calls for an event loop.
 
-The data path uses them in place of a ThreadPoolExecutor for two reasons. A call holds the interpreter lock a third as long. And
-a thread that hangs on a disk does not keep the process from ending.
+The data path uses them in place of a ThreadPoolExecutor for two reasons. A thread that hangs on a disk does not keep the
+process from ending. And they wake each other without the interpreter lock: Python's queues and `call_soon_threadsafe` hold it
+during that system call, which takes longer than all the rest of a call.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import queue
+import ctypes
+import os
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 from keelfs.base.log import get_logger
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
+
+_libc: Final = ctypes.CDLL(None)  # its calls release the interpreter lock
+_Semaphore: Final = ctypes.c_long * 16  # has room for a sem_t
 
 _log = get_logger(__name__)
 
@@ -37,38 +43,49 @@ class Workers:
     def __init__(self, name: str, most: int) -> None:
         self._name = name
         self._most = most
-        self._jobs: queue.SimpleQueue[tuple[Callable[..., object], tuple[Any, ...]] | None] = queue.SimpleQueue()
+        self._jobs: deque[tuple[Callable[..., object], tuple[Any, ...]] | None] = deque()
         self._threads: list[threading.Thread] = []
-        self._idle: deque[None] = deque()  # counts the idle threads without a lock
+        #: Has an item for each thread that waits for `_wakeups` and has not been woken. A deque counts without a lock.
+        self._idle: deque[bool] = deque()
+        self._wakeups = _Semaphore()
+        _libc.sem_init(self._wakeups, 0, 0)
         self._is_closed = False
 
     def run(self, call: Callable[[*Arguments], T], *arguments: *Arguments) -> asyncio.Future[T]:
         """The result of a call. Cancelling the future skips the call if that has not begun."""
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self.send(_complete, future, call, arguments)
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[T] = loop.create_future()
+        self.send(_Outcomes.of(loop).produce, future, call, arguments)
         return future
 
     def send(self, call: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
         """Make a call whose result nobody needs; an exception is logged. Raises RuntimeError after `close`."""
         if self._is_closed:
             raise RuntimeError(f"the {self._name} threads have been stopped")
-        if self._idle:
-            self._idle.pop()
+        self._jobs.append((call, arguments))
+        if self._take_idle():
+            _libc.sem_post(self._wakeups)
         elif len(self._threads) < self._most and not self._grow():
+            self._jobs.pop()
             call(*arguments)
-            return
-        self._jobs.put((call, arguments))
 
     def close(self) -> None:
         """Let the threads end after the calls that they have been given. Does not wait."""
         self._is_closed = True
         for _ in self._threads:
-            self._jobs.put(None)
+            self._jobs.append(None)
+            _libc.sem_post(self._wakeups)
 
     def join(self) -> None:
         """After `close`: block until the threads have ended."""
         for thread in self._threads:
             thread.join()
+
+    def _take_idle(self) -> bool:
+        try:
+            return bool(self._idle) and self._idle.pop()
+        except IndexError:  # another thread was faster
+            return False
 
     def _grow(self) -> bool:
         """False if there is no thread at all: the process has too many, or an early release of Python 3.12 is exiting."""
@@ -79,28 +96,68 @@ class Workers:
         return bool(self._threads)
 
     def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
+        while (job := self._next_job()) is not None:
             try:
                 job[0](*job[1])
             except Exception:
                 _log.exception("a call in the background failed", thread=self._name)
             del job  # free its buffers now: the next job may be long in coming
-            if len(self._idle) < self._most:
-                self._idle.append(None)
+
+    def _next_job(self) -> tuple[Callable[..., object], tuple[Any, ...]] | None:
+        while True:
+            try:
+                return self._jobs.popleft()
+            except IndexError:
+                self._idle.append(True)
+            if not (self._jobs and self._take_idle()):  # a job that came just now has woken nobody
+                while _libc.sem_wait(self._wakeups):  # interrupted by a signal
+                    pass
 
 
-def _complete(future: asyncio.Future[T], call: Callable[..., T], arguments: tuple[Any, ...]) -> None:
-    if future.cancelled():
-        return
-    try:
-        outcome: tuple[Callable[[Any], None], object] = future.set_result, call(*arguments)
-    except Exception as error:
-        outcome = future.set_exception, error
-    with contextlib.suppress(RuntimeError):  # the loop is closed
-        future.get_loop().call_soon_threadsafe(_unless_done, future, *outcome)
-    del outcome, future  # an error's traceback has this frame, and would keep the call's buffers in a cycle
+class _Outcomes:
+    """Brings the outcomes of calls to one event loop. It lives as long as the loop, or as a call that is under way."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._ready: deque[tuple[asyncio.Future[Any], object, Exception | None]] = deque()
+        self._loop = loop  # keeps its id from being reused
+        self._is_signalled = False
+        self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        weakref.finalize(self, os.close, self._fd).atexit = False
+        loop.add_reader(self._fd, self._deliver)
+
+    @classmethod
+    def of(cls, loop: asyncio.AbstractEventLoop) -> _Outcomes:
+        found = _outcomes.get(id(loop))
+        if found is None:
+            found = _outcomes[id(loop)] = cls(loop)
+        return found
+
+    def produce(self, future: asyncio.Future[T], call: Callable[..., T], arguments: tuple[Any, ...]) -> None:
+        """In a worker thread."""
+        if future.cancelled():
+            return
+        try:
+            self._ready.append((future, call(*arguments), None))
+        except Exception as error:
+            self._ready.append((future, None, error))
+        del future  # an error's traceback has this frame, and would keep the call's buffers in a cycle
+        if not self._is_signalled:
+            self._is_signalled = True
+            os.eventfd_write(self._fd, 1)
+
+    def _deliver(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            os.eventfd_read(self._fd)
+        self._is_signalled = False  # first: later outcomes signal again
+        while self._ready:
+            future, result, error = self._ready.popleft()
+            if future.done():
+                continue
+            if error is None:
+                future.set_result(result)
+            else:
+                future.set_exception(error)
 
 
-def _unless_done(future: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:
-    if not future.done():
-        settle(value)
+#: By the id of their loop, which owns them through its reader.
+_outcomes: Final[weakref.WeakValueDictionary[int, _Outcomes]] = weakref.WeakValueDictionary()

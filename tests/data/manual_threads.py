@@ -21,6 +21,20 @@ class ManualThreads(Workers):
     def send(self, call: Callable[..., object], *arguments: Any) -> None:
         self.jobs.append(partial(call, *arguments))
 
+    def run(self, call: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
+        """Without the descriptor through which real threads wake the loop, so that a result takes a fixed number of turns."""
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+        def job() -> None:
+            if not future.cancelled():
+                try:
+                    future.set_result(call(*arguments))
+                except Exception as error:
+                    future.set_exception(error)
+
+        self.send(job)
+        return future
+
     def step(self, number: int = 0) -> None:
         """Run one of the waiting jobs."""
         self.jobs.pop(number)()

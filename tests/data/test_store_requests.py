@@ -93,8 +93,11 @@ async def test_a_long_queue_at_a_working_store_is_no_error() -> None:
 async def test_a_late_request_is_sent_again_and_the_first_answer_counts() -> None:
     store = await Store().warmed()
     assert await store.ask(NEVER, 0.1) == (0.1, 0.5)
+    await store.warmed(100)
     assert await store.ask(0.6, NEVER) == (0.6, 0.6)
+    await store.warmed(100)
     assert await store.ask(0.6, (0, ObjectDenied("a conflict with the first"))) == (0.6, 0.6)
+    await store.warmed(100)
     assert await store.ask((0.5, AWAY), 0.3) == (0.3, 0.7)
     assert (store.requests.hedged, store.requests.retries) == (4, 0)
 
@@ -111,7 +114,7 @@ async def test_hedged_requests_stay_within_their_budget() -> None:
     for _ in range(50):
         await store.ask(5)
         await store.warmed(19)
-    assert 20 <= store.requests.hedged <= 8 + 0.02 * 1000
+    assert 10 <= store.requests.hedged <= 2 + 0.01 * 1000
 
 
 @simulated

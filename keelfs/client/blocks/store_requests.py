@@ -30,9 +30,10 @@ _LATE_FACTOR: Final = 4
 _LATE_MIN_S: Final = 0.25
 _PEERS: Final = 64
 _PEERS_MIN: Final = 8
-#: Each request earns this part of a hedged one. At most _SAVED_MAX are saved up.
-_EARNED: Final = 0.02
-_SAVED_MAX: Final = 8.0
+#: Each request earns this part of a hedged one. One that wins its race gets most of its cost back.
+_EARNED: Final = 0.01
+_REFUND: Final = 0.75
+_SAVED_MAX: Final = 2.0
 _WARN_EVERY_S: Final = 30.0
 _FOREVER_S: Final = 1e9  # timers take no infinite delay
 
@@ -56,6 +57,9 @@ class Hedging:
     def answered(self, size: int, duration_s: float) -> None:
         self._durations_s[_size_class(size)].append(duration_s)
         self._saved = min(self._saved + _EARNED, _SAVED_MAX)
+
+    def won(self) -> None:
+        self._saved = min(self._saved + _REFUND, _SAVED_MAX)
 
     def spend(self) -> bool:
         is_allowed = self._saved >= 1
@@ -138,6 +142,11 @@ class StoreRequests:
                 self.hedged += 1
                 self._pace.reserve(size)  # later requests wait for these bytes
                 start()
+                running[-1].add_done_callback(refund)
+
+        def refund(second: asyncio.Future[T]) -> None:
+            if not second.cancelled() and second.exception() is None:  # a loser is cancelled
+                self._hedging.won()
 
         def give_up() -> None:
             if not outcome.done():
