@@ -166,7 +166,9 @@ class Reader:
 
     def _lay_out(self, offset: int, size: int, committed: int) -> list[Buffer | _Wanted]:
         """Divide the range into available bytes and parts to fetch. Raises _MapUnknown, _NotDecrypted."""
-        parts: list[Buffer | _Wanted] = []
+        if offset + size <= committed and not self._dirty and (parts := self._in_one_block(offset, size)):
+            return parts
+        parts = []
         for chunk, pos, length in chunk_ranges(offset, size):
             visible = committed - chunk * CHUNK_BYTES
             if not self._dirty.touches(chunk):
@@ -178,6 +180,20 @@ class Reader:
                 else:
                     self._of_dirty(parts, dirty, at - dirty.pos, amount)
         return parts
+
+    def _in_one_block(self, offset: int, size: int) -> list[Buffer | _Wanted]:
+        """A shortcut for most reads of large files. Empty unless the chunk is one slice, and one block has the range."""
+        chunk, pos = divmod(offset, CHUNK_BYTES)
+        known = self._maps.get(chunk)
+        if known is None or len(known.extents) != 1:
+            return []
+        extent_pos, length, slice_id, off, slice_size, is_inline = extent = known.extents[0]
+        number, start = divmod(off + pos - extent_pos, self._block_bytes)
+        if is_inline or slice_id == ZEROS or not 0 <= pos - extent_pos <= length - size or start + size > self._block_bytes:
+            return []
+        ref = BlockRef(slice_id, number, min(self._block_bytes, slice_size - number * self._block_bytes))
+        here = self._source.read_now(ref, start, size)
+        return [here or _Wanted(ref, start, size, extent if self._is_packed(extent) else None, Place(self._ino, offset))]
 
     def _committed(self, parts: list[Buffer | _Wanted], chunk: int, pos: int, length: int, visible: int) -> None:
         """Append the committed data of a range in a chunk. Data from `visible` on is ignored."""
