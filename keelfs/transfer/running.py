@@ -39,8 +39,6 @@ def run(options: TransferOptions, report: Report) -> None:
     with store_errors("the bucket does not work"):
         bucket = ForeignBucket(Bucket.of(options.bucket), profile=options.profile)
     with contextlib.closing(bucket), contextlib.closing(Threads(2 * options.jobs)) as threads:
-        with store_errors("the bucket does not work"):
-            bucket.connection.login()
         try:
             asyncio.run(_connect_and_run(_config(options), bucket, threads, options, report))
         except asyncio.CancelledError:

@@ -61,14 +61,16 @@ class _Multipart:
 
     def _abort_earlier(self) -> None:
         """Remove the parts that a killed export has left. MinIO lists the uploads of one key, but not those of a prefix."""
-        with contextlib.suppress(ObjectDenied):  # credentials that may only write are enough for an export
+        with contextlib.suppress(ObjectDenied, ObjectMissing):  # credentials that may only write are enough for an export
             request = Request("GET", query={"uploads": "", "prefix": self._key})
-            for upload in self._ask(request, "ListMultipartUploadsResult").iterfind("Upload"):
+            for upload in self._ask(request, "ListMultipartUploadsResult", self._key).iterfind("Upload"):
                 if upload.findtext("Key") == self._key:
                     self._abort(upload.findtext("UploadId", ""))
 
-    def _ask(self, request: Request, root: str) -> Element:
-        return self._connection.retried(lambda: document(self._connection.send(request, self._doing), root, self._doing))
+    def _ask(self, request: Request, root: str, missing: str | None = None) -> Element:
+        return self._connection.retried(
+            lambda: document(self._connection.send(request, self._doing, missing), root, self._doing)
+        )
 
 
 class _Blocks:

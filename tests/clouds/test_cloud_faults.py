@@ -124,6 +124,15 @@ def test_a_slow_upload_that_makes_progress_succeeds(
     assert ("PUT", "large", False) in [seen[:3] for seen in fake.seen]
 
 
+def test_the_second_client_keeps_its_connection(store: CloudStore, fake: FakeStore) -> None:
+    ports: set[object] = set()
+    fake.fault = lambda call: call.refuse(500, "InternalError") if call.is_native else ports.add(call.client_address)
+    store.probe()
+    assert isinstance(failure(partial(store.get, "missing")), ObjectMissing)
+    assert (store.size("x"), store.get("x", 1, 2), len(list(store.list("")))) == (10, b"12", 1)
+    assert len(ports) == 1
+
+
 def test_obstore_is_left_out_while_it_fails(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.is_native and call.cut()
     for _ in range(20):

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import os
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -16,8 +15,11 @@ import pytest
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
+from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.store_requests import StoreRequests
+from keelfs.client.blocks.store_tier import StoreTier
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects import block
@@ -56,7 +58,7 @@ def test_a_reference_with_invalid_fields_is_damage(wrong: dict[str, Any]) -> Non
 
 def test_a_file_with_the_bytes_of_a_reference_is_no_reference() -> None:
     forged = reference.encode(SOME, small := BLOCK._replace(size=block.REFERENCE_BYTES - block.trailer_bytes(1)))
-    data = b"".join(block.encode(forged[: small.size], small))
+    data = bytes(block.encode(forged[: small.size], small))
     assert (len(data), reference.parse(data, small)) == (block.REFERENCE_BYTES, None)
 
 
@@ -78,10 +80,11 @@ def refer(store: VolumeStore, lake: Lake, key: str = "open/a", **forged: Any) ->
 
 def read(store: VolumeStore, *ranges: tuple[int, int], codec: Codec | None = None) -> list[bytes]:
     async def run() -> list[bytes]:
-        with ThreadPoolExecutor(1) as threads:
+        with closing(Workers("fetch", 1)) as threads:
             settings = DataSettings("v", uuid="uuid", codec=codec or Codec())
-            source = BlockSource(store, settings, BlockMemory(4 * MIB), None, threads, LoopClock())
-            return [b"".join(await source.read(BlockRef(7, 0, MIB), *one, whole=False)) for one in ranges]
+            tier = StoreTier(store, settings, StoreRequests(threads, LoopClock(), at_once=1, timeout_s=0))
+            source = BlockSource(tier, settings, BlockMemory(16 * MIB))
+            return [b"".join(await source.read(BlockRef(7, 0, MIB), *one)) for one in ranges]
 
     return asyncio.run(run())
 
