@@ -67,13 +67,13 @@ def projection(samples: Samples) -> str:
         if found := samples.get((LOCKED, case)):
             limits = {
                 "the lock": 1 / _median(found, "lock"),
-                "the busiest thread": 1 / _median(found, "busiest_thread"),
+                "the event loop": 1 / _median(found, "main_thread"),
                 "the cores": CORES / (_median(found, "cpu") + _median(found, "programs_cpu")),
                 "the link": float("inf") if case == "cached" else LINK_GBIT / 8,
             }
             least = min(limits, key=limits.__getitem__)
             cells = " | ".join("-" if limit == float("inf") else number(limit) for limit in limits.values())
             rows.append(f"| {title} | {cells} | **{number(limits[least])}**, limited by {least} |")
-    head = f"| GB/s | the lock | the busiest thread | {CORES} cores | a link of {LINK_GBIT} Gbit/s | projected |"
+    head = f"| GB/s | the lock | the event loop | {CORES} cores | a link of {LINK_GBIT} Gbit/s | projected |"
     label = f"**A projection, not a measurement:** one mount on a node with {CORES} cores like these, with TLS."
     return "\n".join([label, "", head, "|---" * 6 + "|", *rows]) if rows else ""

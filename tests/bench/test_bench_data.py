@@ -67,7 +67,7 @@ def test_the_projection_takes_the_lowest_limit_and_the_disk_cache_needs_no_link(
     assert re.findall(r"\*\*([\d.]+)\*\*, limited by the ([\w ]+) \|", text) == [
         ("10", "lock"),
         ("12.5", "link"),
-        ("20", "busiest thread"),
+        ("25", "event loop"),
     ]
 
 

@@ -294,6 +294,21 @@ def holes(place: Place) -> Check:
     return check
 
 
+def large_blocks(place: Place) -> Check:
+    """Large writes fill a block in the buffer from which it is uploaded. Streams read it through memory and the cache."""
+    data = bytearray(os.urandom(1 << 20) * 5)
+    with (place.here / "large").open("wb", buffering=0) as file:
+        file.write(data)
+        data[-200_000:-1000] = os.urandom(199_000)  # in the last block, which is still open
+        os.pwrite(file.fileno(), data[-200_000:-1000], len(data) - 200_000)
+
+    def check(place: Place) -> None:
+        for top in (place.there, place.stage.cached / place.name):
+            assert (top / "large").read_bytes() == data
+
+    return check
+
+
 def appends(place: Place) -> Check:
     """Of two mounts in turn, one through a file that stays open."""
     flags = os.O_WRONLY | os.O_APPEND
@@ -560,6 +575,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     passthrough,
     warm_up,
     python_api,
+    large_blocks,
     move,
     # No directories are leased after these: for good where there are limits, and for 20 s after the others.
     restore,
