@@ -90,6 +90,22 @@ async def test_a_long_queue_at_a_working_store_is_no_error() -> None:
 
 
 @simulated
+async def test_a_request_that_has_queued_for_longer_than_the_timeout_is_still_retried() -> None:
+    """Behind a limit of bandwidth, one reset was EIO."""
+    store = Store(timeout_s=10, bytes_per_s=MIB)
+    *_, (found, seconds) = await asyncio.gather(*(store.ask(0.1) for _ in range(40)), store.ask((0, AWAY), (0, AWAY), 0.5))
+    assert (found, seconds > 40) == (0.5, True)
+
+
+@simulated
+async def test_a_request_that_keeps_failing_ends_at_the_deadline_while_others_are_answered() -> None:
+    store = Store(timeout_s=30)
+    others = asyncio.ensure_future(store.warmed(1000))
+    assert await store.ask((10, AWAY)) == (AWAY, pytest.approx(30, abs=1))
+    await others
+
+
+@simulated
 async def test_a_late_request_is_sent_again_and_the_first_answer_counts() -> None:
     store = await Store().warmed()
     assert await store.ask(NEVER, 0.1) == (0.1, 0.5)

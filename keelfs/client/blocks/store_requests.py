@@ -5,13 +5,15 @@ A request is sent again in two cases:
  - It takes much longer than the recent requests of its size. This hedged request runs beside the first, and the first answer
    counts. A budget limits hedged requests, so that they do not add to the load of a store that is slow for everybody.
 
-The same deadline ends the wait for a request that hangs, and for the requests that queue behind it.
+The same deadline ends the wait for a request that hangs, and for the requests that queue behind it. Time in a queue does not
+count while the store answers other requests: behind a limit of bandwidth, it can exceed the timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
@@ -87,16 +89,21 @@ class StoreRequests:
         self._pace = pace or Pace(0)
         self._hedging = Hedging()
         self._quiet_until_s = self._answered_s = 0.0
+        #: For each failed request: when the store had last answered before it was sent.
+        self._worked_until_s: weakref.WeakKeyDictionary[ObjectStoreError, float] = weakref.WeakKeyDictionary()
         self.retries = self.hedged = 0
 
     async def retried(self, attempt: Callable[[], Awaitable[T]], given_up: Callable[[], bool] = bool) -> T:
         """The result of the first attempt that succeeds. Raises ObjectStoreError: one that is permanent, or the last one after
         the deadline or when `given_up` returns true."""
-        backoff = Backoff(self._policy, clock=self._clock.time)
+        queued_s = 0.0  # behind requests that the store has answered
+        backoff = Backoff(self._policy, clock=lambda: self._clock.time() - queued_s)
         while True:
+            began_s = self._clock.time()
             try:
                 return await attempt()
             except ObjectStoreError as error:
+                queued_s += max(self._worked_until_s.pop(error, began_s) - began_s, 0.0)
                 if not error.transient or backoff.is_exhausted or given_up():
                     raise
                 if self._clock.time() >= self._quiet_until_s:
@@ -115,8 +122,12 @@ class StoreRequests:
                 raise self._silence()
             if wait_s := self._pace.reserve(size):
                 await self._clock.sleep(wait_s)
-            began_s = self._clock.time()
-            result = await self._race(request, size, left_s)
+            began_s, worked_until_s = self._clock.time(), self._answered_s
+            try:
+                result = await self._race(request, size, left_s)
+            except ObjectStoreError as error:
+                self._worked_until_s[error] = worked_until_s
+                raise
             self._answered_s = self._clock.time()
             self._hedging.answered(size, self._answered_s - began_s)
             return result

@@ -105,7 +105,7 @@ class Uploader:
         self, key: str, ref: BlockRef, payload: Buffer, room: memoryview | None, given_up: Callable[[], bool]
     ) -> Encoded:
         """Encodes once for all attempts: an earlier one may still arrive, and must not replace the object by other bytes. The
-        object may be a second copy of the data, so only a few exist at a time. The wait for that counts toward the deadline."""
+        object may be a second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
         encoded: Encoded | None = None
 
         async def attempt() -> Encoded:
