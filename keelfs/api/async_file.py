@@ -197,8 +197,8 @@ class AsyncFile:
             done = 0
             while True:
                 handle = await self._ready(writes=True, offset=offset)
-                with data.used() as view:
-                    writing = handle.write_once(offset, view[done : done + PART_BYTES], kill_privileges=self._kills_privileges)
+                with data.used() as view, view[done : done + PART_BYTES] as part:  # or an error's traceback would keep it
+                    writing = handle.write_once(offset, part, kill_privileges=self._kills_privileges)
                 count = await writing
                 offset, done = offset + count, done + count
                 if done == data.size:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import mmap
 import random
 import threading
 from pathlib import Path
@@ -16,6 +18,7 @@ from keelfs.api.lent import Lent
 from keelfs.api.runner import may_wait
 from keelfs.base import buffers
 from keelfs.base.workers import Workers
+from keelfs.client.data.file_data import FILE_SIZE_MAX
 from tests.waiting import DEADLINE_S, wait_for
 
 MIB = 1 << 20
@@ -56,6 +59,14 @@ def test_data_may_have_any_layout(volume: keelfs.Volume, here: Path) -> None:
     for data in (matrix, matrix.T, matrix[:0], memoryview(b"abcdef")[::2], b""):
         assert volume.write_bytes("file", data) == memoryview(data).nbytes
         assert (here / "file").read_bytes() == bytes(memoryview(data))
+
+
+def test_a_write_that_fails_lets_go_of_the_callers_buffer(volume: keelfs.Volume) -> None:
+    """The traceback kept a view. So closing the mapping raised BufferError, which hid the error."""
+    with volume.open("file", "wb", buffering=0) as file:
+        with pytest.raises(OSError) as caught, mmap.mmap(-1, 10) as mapping:  # noqa: PT011
+            file.pwrite(mapping, FILE_SIZE_MAX)
+        assert caught.value.errno == errno.EFBIG
 
 
 def test_an_interrupted_caller_waits_for_the_copy_under_way_and_no_other_begins() -> None:
