@@ -515,17 +515,29 @@ def _info_of(path: str, found: os.stat_result, is_link: bool) -> Info:
     }
 
 
+def _must_stay(target: Any, directory: str) -> bool:
+    """Whether a download has to write into an existing file, and not replace it. The caller may have an empty one open, as
+    from NamedTemporaryFile."""
+    try:
+        found = os.lstat(target)
+    except FileNotFoundError:
+        return False
+    is_plain = stat.S_ISREG(found.st_mode) and found.st_size > 0 and found.st_nlink == 1
+    return not (is_plain and os.access(target, os.W_OK) and os.access(directory, os.W_OK))
+
+
 @contextlib.contextmanager
 def _local_file(target: Any) -> Iterator[IO[bytes]]:
-    """A regular file appears whole or not at all: `simplecache::` takes any file that exists for a complete copy."""
+    """A new file appears whole or not at all: `simplecache::` takes any file that exists for a complete copy."""
     if isfilelike(target):
         yield target
         return
-    if os.path.islink(target) or (os.path.exists(target) and not os.path.isfile(target)):
+    directory = os.path.dirname(os.fsdecode(target)) or "."
+    if _must_stay(target, directory):
         with open(target, "wb") as file:
             yield file
         return
-    os.makedirs(directory := os.path.dirname(os.fsdecode(target)) or ".", exist_ok=True)
+    os.makedirs(directory, exist_ok=True)
     draft = os.path.join(directory, f".keelfs-download-{secrets.token_hex(8)}")
     try:
         with open(draft, "xb") as file:

@@ -6,6 +6,7 @@ import errno
 import os
 import pickle
 import random
+import tempfile
 
 import fsspec
 import pytest
@@ -122,8 +123,19 @@ def test_blockcache_fetches_only_the_blocks_that_it_lacks(top, tmp_path):
 
 def test_a_download_keeps_the_mode_of_a_file_and_writes_through_a_link(top, tmp_path):
     (tmp_path / "private").touch(0o600)
+    (tmp_path / "private").write_bytes(b"old")
     (tmp_path / "link").symlink_to("target")
     for name in ("private", "link"):
         fsspec.filesystem("keel").get_file(f"{top}/file", tmp_path / name)
     assert (tmp_path / "private").read_bytes() == (tmp_path / "target").read_bytes() == DATA
     assert (tmp_path / "private").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_download_reaches_an_open_temporary_file_and_hard_links(top, tmp_path):
+    with tempfile.NamedTemporaryFile(dir=tmp_path) as file:
+        fsspec.filesystem("keel").get_file(f"{top}/file", file.name)
+        assert file.read() == DATA
+    (tmp_path / "one").write_bytes(b"old")
+    os.link(tmp_path / "one", tmp_path / "other")
+    fsspec.filesystem("keel").get_file(f"{top}/file", tmp_path / "one")
+    assert (tmp_path / "other").read_bytes() == DATA
