@@ -95,7 +95,7 @@ class StoreRequests:
 
     async def retried(self, attempt: Callable[[], Awaitable[T]], given_up: Callable[[], bool] = bool) -> T:
         """The result of the first attempt that succeeds. Raises ObjectStoreError: one that is permanent, or the last one after
-        the deadline or when `given_up` returns true."""
+        the deadline or when `given_up` returns true; by default it never does."""
         queued_s = 0.0  # behind requests that the store has answered
         backoff = Backoff(self._policy, clock=lambda: self._clock.time() - queued_s)
         while True:

@@ -3,7 +3,7 @@
     BlockSource (memory)  ->  DiskTier  ->  GroupTier  ->  StoreTier
 
 Each tier answers, or asks the next one. On the way back it may keep a copy. A tier returns only verified bytes. Only the last
-one fails: with ObjectStoreError, BlockCorrupt, or FsError if this process lacks the block's key.
+one raises ObjectStoreError or BlockCorrupt. Any raises FsError if this process lacks the block's key.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Fetch:
     span: Span
     place: Place | None  # entitles to the block's presigned URL, and finds its digest
     need: Need | None = None
-    for_stream: bool = False
+    for_stream: bool = False  # a read stream will read all of it, so memory keeps it until then
     is_warming: bool = False  # the fetch ends only when the disk cache has the block, or has refused it
     _waiting: list[Callable[[Need], None]] = field(default_factory=list)
 
@@ -63,7 +63,7 @@ class Fetch:
 
     @property
     def least(self) -> Span | None:
-        """The segments of `need`, if they are fewer than those of `span`."""
+        """The segments of `need`, for a tier that cannot deliver `span`. None without a `need`, or if they are the same."""
         least = None if self.need is None else self.need.span.widened(SEGMENT_BYTES, self.ref.size)
         return None if least == self.span else least
 
@@ -74,7 +74,8 @@ class Fetch:
         else:
             call(self.need)
 
-    def is_needed_for(self, need: Need) -> None:
+    def note_need(self, need: Need) -> None:
+        """A program has begun to wait for the fetch. Only the first counts."""
         if self.need is None:
             self.need = need
             for call in self._waiting:
@@ -82,8 +83,8 @@ class Fetch:
 
 
 class Found(NamedTuple):
-    """Verified bytes of a block's payload, from `start` on. `stored`: the whole object or the segments that held them, if a
-    nearer tier should keep a copy."""
+    """Verified bytes of a block's payload, from `start` on. `stored`: the same data as the store has it, encoded and with
+    checksums, if a nearer tier should keep a copy. `is_on_disk`: the disk cache has the whole object."""
 
     start: int
     payload: memoryview

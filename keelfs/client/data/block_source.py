@@ -1,7 +1,7 @@
 """Reads blocks from memory, and fetches the missing parts from the tiers (blocks/tier.py). It returns only verified data.
 
-This module decides how much to fetch. Concurrent readers share a fetch. A missing object raises ObjectMissing; all other errors
-of the store become EIO.
+This module widens what a read lacks to a fetch; readahead.py decides what to fetch before it is read.
+Concurrent readers share a fetch. A missing object raises ObjectMissing; all other errors of the store become EIO.
 """
 
 from __future__ import annotations
@@ -79,8 +79,9 @@ class BlockSource:
     ) -> list[memoryview]:
         """`length` bytes at `start` of a block. Raises FsError or ObjectMissing.
 
-        `unit`: more of the block will be needed soon, so fetch aligned pieces of this size. `packed`: the file's extent, if the
-        block is a pack of small files. `place`: of the first byte, if it is committed."""
+        `unit`: more of the block will be needed soon, so fetch aligned pieces of this size; 0 for a random read.
+        `packed`: the file's extent, if the block is a pack of small files. `place`: the first byte's inode and offset, which
+        entitle the client to the block; None for dirty data."""
         parts, end = [], start + length
         try:
             while start < end:
@@ -125,7 +126,7 @@ class BlockSource:
         """A run with the first needed byte."""
         start = need.span.start
         if (running := self._running_at(ref, start)) is not None:
-            running.fetch.is_needed_for(need._replace(span=Span(start, min(need.span.end, running.fetch.span.end))))
+            running.fetch.note_need(need._replace(span=Span(start, min(need.span.end, running.fetch.span.end))))
             # Files share blocks. That fetch may lack the rights of this file, or meet damage that this read does not touch.
             with contextlib.suppress(ObjectMissing, ObjectDenied, BlockCorrupt):
                 run = await asyncio.shield(running.ended)
@@ -149,7 +150,7 @@ class BlockSource:
         return run
 
     def _span_for(self, ref: BlockRef, needed: Span, packed: Extent | None, unit: int) -> Span:
-        """A request to the store costs more than a few extra bytes."""
+        """What to fetch for `needed`. It is more, because a request to the store costs more than a few extra bytes."""
         if ref.size <= _WHOLE_BYTES or 2 * (needed.end - needed.start) >= ref.size:
             return Span(0, ref.size)
         if packed is None or not unit:

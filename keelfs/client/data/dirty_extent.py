@@ -34,10 +34,10 @@ class DirtyExtent:
     pos: int
     block_bytes: int
     appended: bool = False
-    use: int = 0
+    use: int = 0  # less than `length` if a truncation has cut frozen bytes
     write_back: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
     blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded
-    length: int = 0
+    length: int = 0  # of all its blocks
     frozen: int = 0  # bytes from the start that cannot change any more
     gone: bool = False  # committed or discarded: nothing is left to do
     pack: Pack | None = None
@@ -184,6 +184,7 @@ class Pack:
         return f"Pack({len(self.extents)} extents, {self.size} bytes, slice={self.slice})"
 
 
+#: What becomes one slice, and owns its uploads.
 Carrier = DirtyExtent | Pack
 
 

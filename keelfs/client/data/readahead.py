@@ -20,7 +20,7 @@ from typing import Final
 from keelfs.base.bounded import BoundedMap
 
 _STREAMS_MAX: Final = 256  # of one file
-_TOLERANCE_SHIFT: Final = 21
+_TOLERANCE_SHIFT: Final = 21  # a read within 2 MiB of a stream's `next` belongs to it
 _UNIT_MIN: Final = 256 << 10
 #: A stream is at most this many times as far ahead as it has read. So a program that stops early wastes little.
 _TRUST: Final = 4
@@ -33,14 +33,14 @@ class Stream:
     """A sequential reader. All numbers are offsets in its file, or bytes."""
 
     began: int
-    next: int
+    next: int  # the end of the furthest read
     continued: int = 0  # how much it has read after its first request
     planned_at: int = 0  # `next` at the last plan
     plan_at: int = 0  # when `next` gets here, it needs a new plan
-    fetched_to: int = 0
-    window: int = 0
+    fetched_to: int = 0  # fetches have been started up to here
+    window: int = 0  # how far beyond `next` it may fetch
     unit: int = 0  # it fetches aligned pieces of this size
-    claim: int = 0  # of the shared memory
+    claim: int = 0  # how much of the shared memory it holds
 
 
 class Streams:
@@ -102,6 +102,7 @@ class ReadAhead:
             return stop, stop
         self._renew(stream)
         room = self._room()
+        # An equal part of the memory, as far as the other streams have given it back.
         share = min(room // len(self._active_s), room - self._claimed + stream.claim)
         # Two units must fit: the one that is being read, and the next.
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))

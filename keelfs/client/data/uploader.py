@@ -59,7 +59,7 @@ class Uploader:
         self._settings = settings
         self._requests = requests
         self._memory = memory
-        self._objects = asyncio.Semaphore(requests.at_once)  # see `_upload`
+        self._encoded_turns = asyncio.Semaphore(requests.at_once)  # see `_upload`
         self._urls = urls
         self._waits = waits or Waits()
         self._stored = stored
@@ -69,8 +69,8 @@ class Uploader:
     async def put(
         self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool], room: memoryview | None = None
     ) -> bytes:
-        """Make a block durable, and return its digest for the commit. `room`: see block.encode. Raises FsError if the store
-        refuses, the deadline has passed, or `given_up` returns true."""
+        """Make a block durable, and return its digest for the commit. Raises FsError if the store refuses, the deadline
+        has passed, or `given_up` returns true. `room`: the payload's buffer, if the object's trailer fits behind it."""
         ref, wait = BlockRef(slice_id, number, len(payload)), self._waits.begin()
         key = object_key(self._settings.volume, *ref)
         try:
@@ -111,7 +111,7 @@ class Uploader:
         async def attempt() -> Encoded:
             nonlocal encoded
             if encoded is None:
-                await held.enter_async_context(self._objects)
+                await held.enter_async_context(self._encoded_turns)
                 encoded = await self._requests.workers.run(self._encode, ref, payload, room)
                 if room is None or memoryview(encoded.data).obj is not room.obj:
                     self._memory.reserve(len(encoded.data))

@@ -1,7 +1,7 @@
 """The write path: buffers written data, divides it into blocks, uploads and commits it.
 
 Rules
- - A write returns as soon as its data is copied, once, into the block that will be uploaded. A full block is uploaded at once.
+ - A write returns as soon as its data is copied into the block that will be uploaded. A full block is uploaded at once.
  - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` closes
    the dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on
    top, and `flush` does not wait for it.
@@ -219,6 +219,7 @@ class Writer:
                 self._budget.wake()
 
     async def _number(self, carrier: Carrier) -> None:
+        """Give the carrier its slice number."""
         fresh = await self._service.new_slice_id()
         if carrier.slice:  # another block of the extent was faster
             self._service.settled(fresh)

@@ -138,7 +138,7 @@ class CacheDisk:
 
     def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
         """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
-        nothing. `is_read` is False for a prefetch."""
+        nothing. `is_read` is False for a warm-up, whose block no program has read yet."""
         demand = Demand.WRITTEN if not displaces else Demand.READ if is_read else Demand.PREFETCHED
         path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
