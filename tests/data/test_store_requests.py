@@ -29,7 +29,7 @@ class Store(Workers):
         pace = Pace(bytes_per_s, self.clock.time)
         self.requests = StoreRequests(self, self.clock, at_once=4, timeout_s=timeout_s, pace=pace)
 
-    def run(self, call: Callable[[], Any]) -> asyncio.Future[Any]:
+    def run(self, call: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
         async def answer(seconds: float, error: Exception | None = None) -> float:
             await self.clock.sleep(seconds)
             if error is not None:
@@ -37,7 +37,7 @@ class Store(Workers):
             return seconds
 
         self.calls += 1
-        return asyncio.ensure_future(answer(*step) if isinstance(step := call(), tuple) else answer(step))
+        return asyncio.ensure_future(answer(*step) if isinstance(step := call(*arguments), tuple) else answer(step))
 
     async def ask(self, *script: Any, size: int = MIB, given_up: Callable[[], bool] = bool) -> tuple[Any, float]:
         """The result or the error, and the seconds that it took."""
