@@ -15,6 +15,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from keelfs.admin.node import bucket_keys
+from keelfs.cli.commands.volume import _sources
 from keelfs.client.blocks.url_source import Urls
 from keelfs.client.data.presigned import PresignedStore
 from keelfs.csi.node import credentials as node
@@ -181,3 +182,8 @@ def test_a_source_in_any_cloud_is_stored_as_version_0_2_accepts_it() -> None:
     stored = list(map(stored_source, urls))
     assert all(one.startswith("s3://") for one in stored)
     assert VolumeSettings.parse(json.dumps({"store": "s3://b", "sources": stored})).sources == urls
+
+
+def test_a_source_does_not_replace_one_of_the_same_name_in_another_cloud() -> None:
+    volume = mock.Mock(settings_json=json.dumps({"store": "s3://b", "sources": ["s3://lake/p"]}))
+    assert _sources(volume, ["gs://lake/p"], []) == ["s3://lake/p", stored_source("gs://lake/p")]

@@ -22,6 +22,7 @@ from keelfs.objects.cloud import faults, http
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
+from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import KeysRefused, ObjectDenied, ObjectMissing, ObjectStoreError, ObjectStoreFull, once
 from tests.clouds.fake_store import Call, FakeStore, certificates
 from tests.cluster import Cluster
@@ -200,9 +201,7 @@ def test_the_address_of_a_bucket(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("verifies", [True, False])
-def test_without_tls_an_upload_has_the_cheapest_checksum_that_the_store_verifies(
-    fake: FakeStore, connect: Connect, verifies: bool
-) -> None:
+def test_an_upload_has_the_cheapest_checksum_that_the_store_verifies(fake: FakeStore, connect: Connect, verifies: bool) -> None:
     wrong = "AAAAAAAAAAA="
     fake.fault = lambda call: verifies and call.headers["x-amz-checksum-crc64nvme"] == wrong and call.refuse(400, "BadDigest")
     store = connect(f"s3://bucket?endpoint={fake.endpoint}")
@@ -254,11 +253,23 @@ def test_a_private_authority(fake: FakeStore, connect: Connect, tmp_path: Path, 
         store = connect(url)
         store.probe()
         store.put("x", [b"x"])
-        assert (secure.seen[-1][2], secure.seen[-1][3]["x-amz-content-sha256"]) == (True, "UNSIGNED-PAYLOAD")
+        assert secure.seen[-1][2]
         monkeypatch.delenv("AWS_CA_BUNDLE")
         (tmp_path / ".aws").mkdir()
         (tmp_path / ".aws/config").write_text(f"[default]\nca_bundle = {authority}\n")
         connect(url).probe()
+
+
+def test_an_upload_has_a_checksum_although_tls_may_end_at_a_proxy(
+    connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority, certificate = certificates(tmp_path)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(authority))
+    with FakeStore(certificate).running() as secure:
+        store = connect(f"s3://bucket?endpoint={secure.endpoint}")
+        store.probe()
+        store.put("x", [b"x"])
+    assert (secure.seen[-1][2], secure.seen[-1][3]["x-amz-content-sha256"]) == (True, hashlib.sha256(b"x").hexdigest())
 
 
 def test_a_proxy(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,6 +296,58 @@ def test_deletes_that_failed_are_tried_one_by_one(store: CloudStore, fake: FakeS
     failed = f"<DeleteResult><Error><Key>{key}</Key><Code>AccessDenied</Code><Message/></Error></DeleteResult>".encode()
     fake.fault = lambda call: call.reply(200, failed) if call.command == "POST" else call.refuse(403, "AccessDenied")
     assert isinstance(failure(partial(store.delete, ["x", "y"])), ObjectDenied)
+
+
+@pytest.mark.parametrize("key", ["v/", "/v", "v//x", "v/../x", "v/./x", "v/..", "../other/x", "v/a%2Fb +?#é", "v/a\tb"])
+def test_an_odd_key_reaches_no_other_object(store: CloudStore, fake: FakeStore, key: str) -> None:
+    """`volume destroy` deletes whatever a listing has: the folders of a console, and the keys of a hostile client."""
+    fake.fault = lambda call: call.command == "POST" and call.refuse(501, "NotImplemented")
+    store.put(key, [b"odd"])
+    assert store.get(key) == b"odd"
+    store.delete([key])
+    assert [seen[:2] for seen in fake.seen] == [("PUT", key), ("GET", key), ("DELETE", key)]
+
+
+def test_a_bulk_delete_removes_a_folder_and_not_the_object_of_that_name(store: CloudStore, fake: FakeStore) -> None:
+    store.put("x/", [])
+    store.delete(["x/", "y"])
+    assert [one.key for one in store.list("")] == ["x"]
+
+
+def test_a_login_page_does_not_confirm_an_upload(fake: FakeStore, connect: Connect) -> None:
+    fake.fault = lambda call: call.reply(200, headers={"ETag": '"1"'})
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    for key in "ab":
+        store.put(key, [b"data"])
+    fake.fault = lambda call: call.reply(200, b"Log in") if call.path == "/in" else call.reply(303, headers={"Location": "/in"})
+    assert "303" in str(failure(partial(store.put, "c", [b"data"])))
+
+
+@pytest.mark.parametrize("status", [400, 403, 404])
+def test_a_refusal_that_is_cut_is_a_passing_fault(store: CloudStore, fake: FakeStore, status: int) -> None:
+    def cut(call: Call) -> None:
+        call.reply(status, b"<Error><Code>NoSuchBu", {"Content-Length": 100})
+        call.close_connection = True
+
+    fake.fault = cut
+    assert failure(partial(store.get, "x")).transient
+
+
+def test_a_store_that_is_away_does_not_delay_every_signer(
+    fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", fake.endpoint)
+    fake.fault = lambda call: call.refuse(503, "ServiceUnavailable")
+    store = connect("s3://bucket")
+    for _ in range(3):
+        store.signer()
+    assert len(fake.seen) == 1
+
+
+def test_the_import_of_one_object_learns_its_class(fake: FakeStore) -> None:
+    fake.fault = lambda call: call.reply(200, b"x", {"x-amz-storage-class": "GLACIER_IR"})
+    with closing(ForeignBucket(Bucket.of(f"s3://bucket?endpoint={fake.endpoint}"))) as bucket:
+        assert bucket.head("x").storage_class == "GLACIER_IR"
 
 
 def test_a_server_that_ignores_ranges(store: CloudStore, fake: FakeStore) -> None:

@@ -36,7 +36,8 @@ def test_obstore_moves_the_bytes(emulators: Emulators, name: str, monkeypatch: p
     """The contract would pass without it."""
     option = {"minio": "REDUCED_REDUNDANCY", "azurite": "Cool", "gcs": "NEARLINE"}[name]
     with closing(open_store(f"{emulators.new_bucket(name, monkeypatch)}&storage_class={option}")) as store:
-        store.probe()
+        for _ in range(2):  # the second upload finds the checksum that the store verifies
+            store.probe()
         with mock.patch.object(Http, "send", side_effect=AssertionError):
             for key in "ab":
                 store.put(key, [DATA])

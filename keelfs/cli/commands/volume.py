@@ -248,13 +248,17 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
     from keelfs.objects.cloud.bucket import Bucket
     from keelfs.objects.object_store import store_errors
 
+    def place(url: str) -> str:
+        bucket = Bucket.of(url)
+        return bucket.name(bucket.prefix)
+
     with store_errors("the source is invalid"):
-        urls = {Bucket.of(url)[:2]: url for url in VolumeSettings.parse(volume.settings_json).sources}
+        urls = {place(url): url for url in VolumeSettings.parse(volume.settings_json).sources}
         for url in removed:
-            if urls.pop(Bucket.of(url)[:2], None) is None:
+            if urls.pop(place(url), None) is None:
                 why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
                 raise ClientError(why, exit_code=ExitCode.USAGE)
-        return list(map(stored_source, (urls | {Bucket.of(url)[:2]: url for url in added}).values()))
+        return list(map(stored_source, (urls | {place(url): url for url in added}).values()))
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:

@@ -63,7 +63,7 @@ def canonical(endpoint: str) -> str:
 
 
 def md5_header(url: str, body: Sequence[Buffer]) -> dict[str, str]:
-    """The one checksum that every store verifies. It is slow, and TLS makes it unnecessary."""
+    """The one checksum that every store verifies. It is slow, so it is left out with TLS."""
     if not body or url.startswith("https:"):
         return {}
     digest = hashlib.md5(usedforsecurity=False)

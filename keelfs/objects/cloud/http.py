@@ -10,6 +10,7 @@ import email.utils
 import http.client
 import importlib.resources
 import os
+import re
 import ssl
 import time
 import urllib.request
@@ -31,6 +32,8 @@ BEYOND_END: Final = 416
 _ERROR_BYTES_MAX: Final = 64 << 10
 _SEND_BYTES: Final = 256 << 10  # the time-out of a socket is for a whole call
 _CONNECTIONS: Final = 256
+#: The names . and .. in a path. urllib3 would resolve them, and so reach another object or even another bucket.
+_DOTS: Final = re.compile(r"(?<=/)\.\.?(?=[/?]|$)")
 
 quiet_library("urllib3", keep_errors=True)  # it logs URLs
 
@@ -67,12 +70,13 @@ class Http:
         # urllib3 sends under the time-out for connecting.
         timeout = urllib3.Timeout(connect=STALL_S if pieces else CONNECT_S, read=STALL_S)
         options: Any = {"body": pieces or None, "headers": headers, "timeout": timeout, "preload_content": False}
+        url = _DOTS.sub(lambda dots: "%2E" * len(dots[0]), url)
         try:
             answer = self._pool(url).urlopen(method, url, redirect=False, retries=False, **options)
             try:
                 date_s = date_of(answer.headers.get("date", ""))
                 ahead_s = date_s - time.time() if date_s else None
-                data = _received(answer, most, doing) if answer.status < 300 else answer.read(_ERROR_BYTES_MAX, False)
+                data = _received(answer, most, doing) if answer.status < 300 else _error_text(answer)
                 return Answer(answer.status, answer.headers, data, ahead_s)
             finally:
                 answer.close()  # the connection is back in its pool if the answer was complete
@@ -184,6 +188,14 @@ def _received(answer: Any, most: int, doing: str) -> Buffer:
         answer.release_conn()
         return buffer
     raise ObjectStoreError(f"cannot {doing}: the store did not send bytes as asked, but more than {most}", transient=False)
+
+
+def _error_text(answer: Any) -> bytes:
+    """A text that is cut may lack its code. Then a passing fault would look permanent, and a missing bucket like an object."""
+    text: bytes = answer.read(_ERROR_BYTES_MAX, decode_content=False)
+    if answer.length_remaining and len(text) < _ERROR_BYTES_MAX:
+        raise http.client.IncompleteRead(b"")
+    return text
 
 
 def _failure(error: BaseException, what: str) -> ObjectStoreError:

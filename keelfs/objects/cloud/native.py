@@ -30,6 +30,7 @@ _FAILURES_MAX: Final = 3
 _TRIAL: Final = 32
 _FORKED_WITHOUT_EXEC: Final = 0x40  # among the flags in proc_pid_stat(5)
 _MISSING: Final = re.compile(f"<Code>({'|'.join(faults.MISSING)})</Code>")
+_NOWHERE: Final = "http://127.0.0.1:0"  # redirects to other hosts end here. A search domain could resolve a name
 _QUERY: Final = re.compile(r"\?\S*")
 
 _log = get_logger(__name__)
@@ -81,10 +82,11 @@ class Native:
                 raise ValueError("the answer has a wrong length")
             return Got(data[:length], answer.meta, answer.attributes)
 
-        return self._attempt("get", call) if key == key.strip("/") else None  # obstore would drop these slashes
+        return self._attempt("get", call) if _is_kept(key) else None
 
-    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> bool:
-        """`settings`: those of obstore that choose a checksum."""
+    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object], *, needs_etag: bool) -> bool:
+        """`settings`: those of obstore that choose a checksum. `needs_etag`: a success without one is not the store's. obstore
+        follows a 303 with a GET, so it may be a proxy's login page."""
         bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
         # For Azure, obstore signs only the headers that it has made itself.
         storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
@@ -94,15 +96,15 @@ class Native:
             try:
                 client.put(key, joined(parts), use_multipart=False, attributes=attributes)
             except obstore.exceptions.GenericError as error:
-                if "MissingEtag" not in str(error):  # the store has answered with success, and we need no ETag
+                if needs_etag or "MissingEtag" not in str(error):
                     raise
             return True
 
-        return bool(self._attempt("put", call, settings, headers))
+        return _is_kept(key) and bool(self._attempt("put", call, settings, headers))
 
     def delete(self, keys: Sequence[str]) -> bool:
         """In bulk where the cloud can, and else in parallel."""
-        return bool(self._attempt("delete", lambda client: client.delete(keys) is None))
+        return all(map(_is_kept, keys)) and bool(self._attempt("delete", lambda client: client.delete(keys) is None))
 
     def close(self) -> None:
         self._clients = {}
@@ -140,6 +142,11 @@ class Native:
             return self._clients[name]
 
 
+def _is_kept(key: str) -> bool:
+    """obstore drops a slash at either end of a key, and so reaches another object. It refuses the other odd keys."""
+    return key == key.strip("/")
+
+
 def _new_client(
     bucket: str, account: Account, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]
 ) -> Any:
@@ -147,9 +154,7 @@ def _new_client(
     # Without a proxy of ours, obstore would read the environment by rules of its own.
     proxy = http.proxy_for(account.base)
     options: dict[str, Any] = {
-        **(
-            {"proxy_url": proxy} if proxy else {"proxy_url": "http://unused", "proxy_excludes": urlsplit(account.base).hostname}
-        ),
+        **({"proxy_url": proxy} if proxy else {"proxy_url": _NOWHERE, "proxy_excludes": urlsplit(account.base).hostname}),
         "allow_http": account.base.startswith("http:"),
         "connect_timeout": timedelta(seconds=http.CONNECT_S),
         "read_timeout": timedelta(seconds=http.STALL_S),

@@ -6,7 +6,9 @@ obstore moves the bytes (native.py). The Connection makes the other requests, an
 from __future__ import annotations
 
 import contextlib
+import math
 import secrets
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
@@ -20,12 +22,12 @@ from keelfs.objects.cloud.connection import Connection
 from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
 from keelfs.objects.cloud.signing import Signer
-from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectStoreError, probe
+from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectStoreError, once, probe
 
 _DELETE_BATCH: Final = 1000
+_ASK_REGION_S: Final = 60.0
 _ALREADY_OURS: Final = ("BucketAlreadyOwnedByYou", "ContainerAlreadyExists")
 #: obstore's settings for the checksum of an upload to S3. By default it signs a SHA-256, which takes longer than the upload.
-_UNSIGNED: Final = {"unsigned_payload": True}
 _CRC64: Final = {"unsigned_payload": True, "checksum_algorithm": "crc64nvme"}
 _SHA256: Final = {"unsigned_payload": False}
 
@@ -38,6 +40,8 @@ class CloudStore:
         self._connection = Connection(bucket, keys=keys)
         self._native = Native(self._connection)
         self._verifies_crc64: bool | None = None
+        self._has_etags = True
+        self._asked_region_s = -math.inf
 
     @property
     def url(self) -> str:
@@ -53,8 +57,9 @@ class CloudStore:
     def put(self, key: str, parts: Iterable[Buffer]) -> None:
         body, name = list(parts), self.bucket.prefix + key
         checksum = self._connection.retried(self._checksum) if self._connection.was_accepted else None
-        if checksum is None or not self._native.put(name, body, checksum):
-            self._connection.ask(Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body), f"write {key}")
+        if checksum is None or not self._native.put(name, body, checksum, needs_etag=self._has_etags):
+            request = Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
+            self._has_etags = "etag" in self._connection.ask(request, f"write {key}").headers
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         if length is not None and length < 0:
@@ -112,9 +117,12 @@ class CloudStore:
 
     def signer(self) -> Signer:
         """With the present keys."""
-        if not (self.bucket.region or self.bucket.endpoint or self._connection.was_accepted):
-            with contextlib.suppress(ObjectStoreError):  # the answer tells the region. A mirror's source may be away
-                self.size("probe-absent")
+        has_region = self._connection.bucket.region or self.bucket.endpoint or self._connection.was_accepted
+        # A mirror's source may be away, and the URLs for the mirror's own store wait for this call.
+        if not has_region and time.monotonic() >= self._asked_region_s + _ASK_REGION_S:
+            with contextlib.suppress(ObjectStoreError):
+                once(lambda: self.size("probe-absent"))  # the answer tells the region
+            self._asked_region_s = time.monotonic()
         return self._connection.signer()
 
     def close(self) -> None:
@@ -126,12 +134,10 @@ class CloudStore:
             self._connection.ask(Request("DELETE", name), f"delete {name}", name)
 
     def _checksum(self) -> Mapping[str, object] | None:
-        """obstore's settings for the cheapest upload that cannot be stored with damage. None if it has none."""
-        has_tls = self._connection.login()[0].base.startswith("https:")
+        """obstore's settings for the cheapest upload that cannot be stored with damage. None if it has none. TLS is not
+        enough for S3: it often ends at a proxy in front of the store."""
         if self.bucket.scheme != "s3":
-            return {} if has_tls else None
-        if has_tls:
-            return _UNSIGNED
+            return {} if self._connection.login()[0].base.startswith("https:") else None
         if self._verifies_crc64 is None:
             self._verifies_crc64 = False  # for the uploads meanwhile
             self._verifies_crc64 = self._refuses_a_wrong_crc64()
@@ -145,6 +151,7 @@ class CloudStore:
             answer = self._connection.send(Request("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,))
             if answer.status == 400:
                 return faults.code_of(answer) in faults.DAMAGED
+            self._has_etags = "etag" in answer.headers
             self._delete_one(name)
         except ObjectStoreError as error:
             return None if error.transient else False

@@ -32,7 +32,7 @@ class ObjectChanged(ObjectStoreError):
 
 
 class Foreign(NamedTuple):
-    """An object. Only a listing tells its class. It does not tell its version, its expiry, or the time in its metadata."""
+    """An object. A listing does not tell its version, its expiry, or the time in its metadata. A long read omits its class."""
 
     key: str  # in the bucket
     size: int
@@ -113,7 +113,9 @@ class ForeignBucket:
         header, cloud = answer.headers.get, self.place.cloud
         uploaded_s, mtime = date_of(header("last-modified", "")), header(self._mtime_header, "")
         found = _described(key, size, uploaded_s, header("etag"), mtime, header(cloud.version[0]))
-        return found._replace(expires=cloud.expiry in answer.headers)
+        return found._replace(
+            storage_class=header(cloud.upload_options["storage_class"], ""), expires=cloud.expiry in answer.headers
+        )
 
 
 def _described(key: str, size: int, uploaded_s: int, etag: str | None, mtime: str = "", version: str | None = None) -> Foreign:
