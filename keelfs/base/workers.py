@@ -138,8 +138,8 @@ class _Outcomes:
             return
         try:
             self._ready.append((future, call(*arguments), None))
-        except Exception as error:
-            self._ready.append((future, None, error))
+        except BaseException as error:
+            self._ready.append((future, None, _for_future(error)))
         del future  # an error's traceback has this frame, and would keep the call's buffers in a cycle
         if not self._is_signalled:
             self._is_signalled = True
@@ -157,6 +157,15 @@ class _Outcomes:
                 future.set_result(result)
             else:
                 future.set_exception(error)
+
+
+def _for_future(error: BaseException) -> Exception:
+    """A future refuses StopIteration. A panic in a library that is written in Rust is no Exception, so no caller handles it."""
+    if isinstance(error, Exception) and not isinstance(error, StopIteration):
+        return error
+    wrapped = RuntimeError(f"a call in a thread has raised {error!r}")
+    wrapped.__cause__ = error
+    return wrapped
 
 
 #: By the id of their loop, which owns them through its reader.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import subprocess
 import sys
 import threading
@@ -34,6 +35,29 @@ async def test_results_and_errors_come_back() -> None:
         assert await workers.run(divmod, 7, 2) == (3, 1)
     with pytest.raises(RuntimeError, match="stopped"):
         workers.send(print)
+
+
+@pytest.mark.parametrize("kind", [StopIteration, BaseException])
+async def test_no_kind_of_error_loses_a_thread_or_the_results_of_other_calls(kind: type[BaseException]) -> None:
+    def fail() -> None:
+        raise kind
+
+    with running(1) as workers:
+        failing, other = workers.run(fail), workers.run(int, "7")
+    await until(lambda: failing.done() and other.done())
+    assert (type(failing.exception().__cause__), other.result()) == (kind, 7)
+
+
+def test_a_call_may_outlive_its_loop_and_leaves_no_descriptor() -> None:
+    async def begin() -> None:
+        workers.run(lambda: (gate.wait(), made.append("late")))
+
+    gate, made, before = threading.Event(), [], set(os.listdir("/proc/self/fd"))
+    with running(1) as workers:
+        asyncio.run(begin())
+        gate.set()
+    assert made == ["late"]
+    assert not [fd for fd in set(os.listdir("/proc/self/fd")) - before if "eventfd" in os.path.realpath(f"/proc/self/fd/{fd}")]
 
 
 async def test_calls_run_in_parallel_up_to_the_limit() -> None:
