@@ -54,7 +54,15 @@ class Scene:
         self.objects = ObjectNames("vol", uuid=json.loads(volume.settings_json)["uuid"])
 
     async def join(
-        self, name: str, weight: int = 1, *, identity: str = "", path: str = "", at: str = "", is_encrypted: bool = True
+        self,
+        name: str,
+        weight: int = 1,
+        *,
+        identity: str = "",
+        path: str = "",
+        at: str = "",
+        is_encrypted: bool = True,
+        cache_bytes: int = 1 << 30,
     ) -> CacheGroup:
         """`at`: the address of another server."""
         certs, stack = self.home / "certs", self._stacks.setdefault(name, AsyncExitStack())
@@ -67,7 +75,7 @@ class Scene:
             CacheConfig(
                 url,
                 replace(PATIENT, weight=weight, is_encrypted=is_encrypted),
-                CacheSettings((self.home / name,), 1 << 30),
+                CacheSettings((self.home / name,), cache_bytes),
                 access,
             ),
             stack,

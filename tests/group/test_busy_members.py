@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 from keelfs.base.clock import LoopClock
+from keelfs.base.workers import in_worker
 from keelfs.client.blocks.block_cache import UNVERIFIED, CacheDisk
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
@@ -20,7 +22,10 @@ from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.transfers import Transfers
 from keelfs.client.group.channel import Channel
 from keelfs.client.group.memory import Share
-from keelfs.client.group.protocol import Op, Request, data_frame
+from keelfs.client.group.protocol import NO, Op, Request, data_frame
+from keelfs.client.group.relay import Transfer
+from keelfs.objects import block
+from keelfs.objects.compression import Compression
 from keelfs.objects.local_dir import pread_nowait
 from keelfs.objects.object_store import ObjectStoreError
 from tests.group.group_scene import BLOCK, Scene, entry_of, forever, intercept
@@ -182,6 +187,56 @@ async def test_a_member_that_reads_no_answers_takes_limited_memory_and_delays_no
     frozen.cancel()
     await asyncio.gather(frozen, return_exceptions=True)
     await until(lambda: not sending.used)
+
+
+async def test_answers_that_wait_for_their_turn_keep_few_fetched_blocks(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a member that asks for many cold blocks, and reads slowly, would fill the owner's memory."""
+    owner, reader = await scene.group(1, 0)
+    refs, fetched, hashed = [scene.stored() for _ in range(6)], [], owner.holdings._hashed  # noqa: SLF001
+
+    def watched(key: str, data: Any) -> Any:
+        if (held := hashed(key, data)) is not None:
+            fetched.append(weakref.ref(held))
+        return held
+
+    monkeypatch.setattr(owner.holdings, "_hashed", watched)
+    monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
+    owner.answers._overdraft.blocks_max = 2  # noqa: SLF001
+    with owner.memory.sending.claim(1 << 40):
+        asked = [(Request(Op.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
+        answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *one) for one in asked))
+        await until(lambda: all(map(scene.files, refs)))
+        await until(lambda: sum(one() is not None for one in fetched) == 2)
+    assert await answers == [True] * 6
+    assert [into.data[:BLOCK] for _, into in asked] == [scene.payloads[ref] for ref in refs]
+
+
+async def test_a_member_that_reads_no_relayed_blocks_keeps_few_of_them_alive(scene: Scene) -> None:
+    _, relay = await scene.group(1, 0)
+    refs, sent = [scene.stored() for _ in range(4)], []
+    relay.answers._overdraft.blocks_max = 2  # noqa: SLF001
+
+    async def unread(frame: bytes) -> None:
+        sent.append(frame)
+        await forever()
+
+    for ref in refs:
+        relay.receiving.begin(ref, transfer := Transfer(BLOCK))
+        transfer.take(memoryview(bytes(BLOCK)))
+    channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
+    frozen = asyncio.gather(*(relay.answers.answer(channel, b"frozen", Request(Op.RELAY, ref)) for ref in refs * 2))
+    await until(lambda: len(sent) == 8)
+    assert [frame == NO for frame in sent] == [False, False, True, True] * 2
+    frozen.cancel()
+    await asyncio.gather(frozen, return_exceptions=True)
+
+
+async def test_the_loop_decompresses_no_large_block(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, reader = await scene.group(1, 0)
+    in_thread, verify = [], block.verify_by_hashes
+    monkeypatch.setattr(block, "verify_by_hashes", lambda *given: (in_thread.append(in_worker()), verify(*given))[1])
+    assert await scene.reads(reader, scene.stored(BLOCK, 0, bytes(BLOCK), Compression.ZSTD))
+    assert in_thread == [True]
 
 
 async def test_a_store_that_hangs_takes_limited_memory_and_delays_no_cached_block(

@@ -381,6 +381,21 @@ async def test_strangers_cannot_crowd_members_out(scene: Scene, monkeypatch: pyt
         channel.close()
 
 
+async def test_displaced_strangers_keep_no_descriptor(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The listener waits for news of a key that it does not know, and does not watch the socket meanwhile."""
+    monkeypatch.setattr("keelfs.client.group.listener._STRANGERS_MAX", 3)
+    [owner], strangers, waiting = await scene.group(1), [], []
+    monkeypatch.setattr(owner.membership, "find", lambda *_: (waiting.append(asyncio.current_task()), forever())[1])
+    for _ in range(8):
+        strangers.append(connected(owner))
+        await strangers[-1].write(handshake.MAGICS[True], secrets.token_bytes(64))
+        await until(lambda: len(waiting) == len(strangers))
+    await until(lambda: [task.done() for task in waiting] == [True] * 5 + [False] * 3)
+    assert await is_closed(strangers[0])
+    for channel in strangers[1:]:
+        channel.close()
+
+
 async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     owner, member = await scene.group(1, 0)
     good, rng = scene.stored(), random.Random(0)

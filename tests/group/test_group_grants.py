@@ -55,7 +55,7 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
             entry = member.membership.members[owner.membership.key]
             for _ in ("in the store", "in the owner's cache"):
                 for ref, place in (foreign, mixed_pack, (foreign[0], own[1]), (foreign[0], None)):
-                    for op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY, Op.HOLDS, Op.WARM):
+                    for op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY, Op.HOLDS, Op.WARM, Op.PREFETCH):
                         assert await member.peers.ask(entry, Request(op, ref, place), Transfer(BLOCK)) is False, op
                 for ref, _place in (foreign, mixed_pack):
                     assert await owner.holdings.keep(ref, [scene.held(ref, scene.encoded(ref, scene.payloads[ref]))])

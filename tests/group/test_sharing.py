@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
@@ -20,6 +22,7 @@ from keelfs.client.group.protocol import WAIT, Op, Request, send_part
 from keelfs.client.group.relay import FANOUT
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.warmup.loaders import GroupLoader
 from keelfs.objects.block import SEGMENT_BYTES, hashes_bytes
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
@@ -155,6 +158,28 @@ async def test_warm_check_and_evict(scene: Scene) -> None:
         with pytest.raises(FsError, match="cannot fetch it"):
             await member.warm(scene.missing(), PLACE)
     assert not other.hits
+
+
+@pytest.mark.parametrize("asker", [0, 1], ids=["owner", "other"])
+async def test_only_a_warm_up_that_a_user_asks_for_evicts_an_owner_s_working_set(scene: Scene, asker: int) -> None:
+    member = (await scene.group(1, 0, cache_bytes=5 * BLOCK // 2))[asker]
+    loader = GroupLoader(member, 0, DataSettings("vol", BLOCK), LoopClock())
+    older, newer, guessed = refs = [scene.stored() for _ in range(3)]
+
+    def start(ref: BlockRef, *, is_requested: bool) -> Any:
+        return loader.start(SimpleNamespace(ref=ref, place=PLACE), is_requested=is_requested)
+
+    for ref in (older, newer):
+        assert await scene.reads(member, ref)
+        await until(lambda: scene.files(ref))  # noqa: B023
+    with pytest.raises(FsError, match="no room"):
+        await (await start(guessed, is_requested=False))
+    assert [bool(scene.files(ref)) for ref in refs] == [True, True, False]
+
+    assert not await (await start(older, is_requested=True))  # it is there, and counts as reused from now on
+    await start(guessed, is_requested=False)  # the request must not share this refusal
+    assert await (await start(guessed, is_requested=True))
+    assert [bool(scene.files(ref)) for ref in refs] == [True, False, True]
 
 
 async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group import protocol
 from keelfs.client.group.channel import Channel, MemberUnfit
 from keelfs.client.group.holdings import Holdings
-from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
+from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory, Overdraft
 from keelfs.client.group.protocol import (
     NO,
     SHORT_BYTES,
@@ -64,12 +64,13 @@ class Answers:
         self._rights = rights
         self._loop = asyncio.get_running_loop()
         self._sending, self._loading = memory.sending, memory.loading
+        self._overdraft = Overdraft(max(data.buffer_bytes // 2 // data.block_bytes, 1))
         self._waves: dict[BlockRef, Wave] = {}
         self._as_owner: dict[int, Callable[[Holdings, Channel, bytes, Request], Awaitable[None]]] = {
             Op.FETCH: self._fetch,
             **dict.fromkeys((Op.DIRECT, Op.FRESH, Op.COPY), self._send),
             Op.HOLDS: self._holds,
-            Op.WARM: self._warm,
+            **dict.fromkeys((Op.WARM, Op.PREFETCH), self._warm),
             Op.EVICT: self._evict,
             Op.PUT: self._put,
         }
@@ -144,28 +145,37 @@ class Answers:
                 load = holdings.load(ref, request.place)
         if load is not None and (op != Op.COPY or load.needs_no_member) and (data := await self._wait_for(channel, load.data)):
             with self._sending.claim(request.answer_bytes_max, asker) as granted:
-                if await self._wait_for(channel, granted):
-                    await protocol.send_data(channel, parts_for(request, getter(data)))
+                with self._overdraft.keeping(id(data)) as may_keep:
+                    if not (may_keep or granted.done()):
+                        load = data = None  # it reads the block from the disk when its turn comes
+                    has_memory = await self._wait_for(channel, granted)
+                parts = None if data is None else parts_for(request, getter(data))
+                if has_memory and (parts := parts or await self._wait_for(channel, holdings.files.read(request))):
+                    await protocol.send_data(channel, parts)
                     return
+        load = data = parts = None  # the asker may not read this either
         await channel.send(NO)
 
     async def _relay(self, channel: Channel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0
-        while transfer is not None and not transfer.has_failed:
-            if (filled := transfer.filled) > sent:
-                await protocol.send_part(channel, len(transfer.data), transfer.data[sent:filled])
-                sent = filled
-                if sent == len(transfer.data):
-                    return
-            elif not await self._wait_for(channel, transfer.changed()):
-                break
+        with self._overdraft.keeping(id(transfer)) as may_keep:
+            while may_keep and transfer is not None and not transfer.has_failed:
+                if (filled := transfer.filled) > sent:
+                    await protocol.send_part(channel, len(transfer.data), transfer.data[sent:filled])
+                    sent = filled
+                    if sent == len(transfer.data):
+                        return
+                elif not await self._wait_for(channel, transfer.changed()):
+                    break
+        del transfer  # the asker may not read this either
         await channel.send(NO)
 
     async def _holds(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
         await channel.send(YES if await self._wait_for(channel, holdings.holds(request.ref)) else NO)
 
     async def _warm(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        await channel.send(YES if await self._wait_for(channel, holdings.warm(request.ref, request.place)) else NO)
+        is_kept = holdings.warm(request.ref, request.place, is_requested=request.op == Op.WARM)
+        await channel.send(YES if await self._wait_for(channel, is_kept) else NO)
 
     async def _evict(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
         await self._wait_for(channel, holdings.evict(request.ref))

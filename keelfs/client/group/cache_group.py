@@ -36,7 +36,7 @@ from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
 from keelfs.client.group.peers import Peers
 from keelfs.client.group.placement import RANKS, Member
-from keelfs.client.group.protocol import SHORT_BYTES, SMALL_BYTES, Op, Request, getter, parts_for
+from keelfs.client.group.protocol import SMALL_BYTES, Op, Request, getter, parts_for
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.client.group.rights import Rights
 from keelfs.client.group.settings import GroupSettings
@@ -169,7 +169,7 @@ class CacheGroup:
         return None
 
     async def _verify(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
-        if len(data) <= SHORT_BYTES:
+        if request.is_short:  # not by the length of `data`, which may be compressed
             try:
                 return self._verified(request, digest, data)
             except FsError:
@@ -268,8 +268,9 @@ class CacheGroup:
 
     # warm-ups
 
-    async def warm(self, ref: BlockRef, place: Place) -> None:
-        """Return when the block's owner has it on disk. No bytes come here. Raises FsError."""
+    async def warm(self, ref: BlockRef, place: Place, *, is_requested: bool = True) -> None:
+        """Return when the block's owner has it on disk. No bytes come here. `is_requested` is False for a prefetch, which
+        evicts no block that is in use. Raises FsError."""
         if not await self.digests.of(ref, place):
             raise FsError(errno.EIO, NO_DIGEST)
         for _ in range(RANKS):  # after a failure, the next member stands in
@@ -277,9 +278,9 @@ class CacheGroup:
             if owner is None:
                 raise FsError(errno.EIO, f"no member of the cache group {self.settings.name} can keep it")
             if self.holdings is not None and owner.key == self.membership.key:
-                is_kept = await asyncio.shield(self.holdings.warm(ref, place))
+                is_kept = await asyncio.shield(self.holdings.warm(ref, place, is_requested=is_requested))
             else:
-                is_kept = await self.peers.ask(owner, Request(Op.WARM, ref, place)) is True
+                is_kept = await self.peers.ask(owner, Request(Op.WARM if is_requested else Op.PREFETCH, ref, place)) is True
             if is_kept:
                 return
             if owner.key not in self.peers.avoided:

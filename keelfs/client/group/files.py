@@ -70,13 +70,13 @@ class HeldFiles:
         return self._cache.run(name, lambda disk: disk.holds(name))
 
     def prepare(self, ref: BlockRef) -> asyncio.Future[bool | None]:
-        """Like `holds`, for a block that will be read soon. It counts as a use."""
+        """Like `holds`, for a block that a user has asked for. See `renew` of CacheDisk.holds."""
         name = self._name(ref)
         return self._cache.run(name, partial(self._prepare, name, ref))
 
-    async def put(self, ref: BlockRef, parts: Sequence[Buffer]) -> bool:
+    async def put(self, ref: BlockRef, parts: Sequence[Buffer], *, is_read: bool) -> bool:
         """Returns whether there was room."""
-        return await self._change(ref, lambda disk, name: disk.put(name, parts))
+        return await self._change(ref, lambda disk, name: disk.put(name, parts, is_read=is_read))
 
     async def remove(self, ref: BlockRef, *, is_damaged: bool = False) -> None:
         await self._change(ref, lambda disk, name: disk.drop(name) if is_damaged else disk.remove(name))

@@ -58,6 +58,7 @@ class Load:
     is_kept: asyncio.Future[bool]
     is_from_store: bool = False
     has_memory: bool = False
+    is_read: bool = True  # see CacheDisk.put
 
     @property
     def needs_no_member(self) -> bool:
@@ -128,15 +129,17 @@ class Holdings:
             load.is_from_store = True
         return load
 
-    def warm(self, ref: BlockRef, place: Place | None) -> asyncio.Future[bool]:
-        """Whether the block is on the disk in the end."""
+    def warm(self, ref: BlockRef, place: Place | None, *, is_requested: bool) -> asyncio.Future[bool]:
+        """Whether the block is on the disk in the end. `is_requested`: by a user, so it evicts whatever is necessary."""
+        is_there = self.files.prepare if is_requested else self.files.holds
 
         async def warm() -> bool:
-            if await self.files.prepare(ref):
+            if await is_there(ref):
                 return True
-            if (load := self.loading(ref)) is not None and load.is_kept.done():
-                self._loads.drop(ref)
-            return await asyncio.shield(self.load(ref, place).is_kept) and bool(await self.files.prepare(ref))
+            if (load := self.loading(ref)) is None or load.is_kept.done():
+                load = self._begin(ref, partial(self._fetch, ref, place))
+                load.is_read = False
+            return await asyncio.shield(load.is_kept) and bool(await is_there(ref))
 
         return self._tasks.start(warm())
 
@@ -148,9 +151,9 @@ class Holdings:
 
         return None if self.is_full or self.loading(ref) else self._begin(ref, receive)
 
-    async def keep(self, ref: BlockRef, parts: Sequence[Buffer]) -> bool:
+    async def keep(self, ref: BlockRef, parts: Sequence[Buffer], *, is_read: bool = True) -> bool:
         """Write a holding to the disk. Returns whether there was room."""
-        is_kept = await self.files.put(ref, parts)
+        is_kept = await self.files.put(ref, parts, is_read=is_read)
         self._full_until_s = 0.0 if is_kept else self._loop.time() + _FULL_S
         return is_kept
 
@@ -196,7 +199,7 @@ class Holdings:
     async def _publish(self, ref: BlockRef, load: Load, data: Buffer | None) -> bool:
         """Readers get the block while it is written to the disk."""
         load.data.set_result(data)
-        return data is not None and await self.keep(ref, (data,))
+        return data is not None and await self.keep(ref, (data,), is_read=load.is_read)
 
     async def _from_next(self, ref: BlockRef, place: Place | None) -> Buffer | None:
         other = next((one for one in self._membership.placement.ranked(ref) if one.key != self._membership.key), None)

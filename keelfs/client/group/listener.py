@@ -10,7 +10,7 @@ import ipaddress
 import math
 import socket
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from keelfs.base import descriptor_limit
 from keelfs.base.errors import ClientError
@@ -69,8 +69,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         descriptors = descriptor_limit.raised()
         self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
-        self._strangers: dict[Channel, None] = {}
-        self._members: dict[Channel, None] = {}  # least recently used first
+        self._strangers: dict[asyncio.Task[Any], None] = {}
+        self._members: dict[asyncio.Task[Any], None] = {}  # least recently used first
         self._tasks = BackgroundTasks()
         self._pause: asyncio.TimerHandle | None = None
         sock.setblocking(False)
@@ -104,13 +104,15 @@ class Listener:
             self._tasks.start(self._serve(Channel(sock, self._threads, self._settings.silence_s)))
 
     async def _serve(self, channel: Channel) -> None:
+        task = asyncio.current_task()
+        assert task is not None
         try:
-            _mark_used(self._strangers, channel, self._strangers_max)
+            _mark_used(self._strangers, task, self._strangers_max)
             channel.until_s = self._loop.time() + 2 * self._settings.silence_s
             key = (await handshake.admit(channel, self._membership, is_encrypted=self._settings.is_encrypted)).key
-            self._strangers.pop(channel, None)
+            self._strangers.pop(task, None)
             while True:
-                _mark_used(self._members, channel, self._members_max)
+                _mark_used(self._members, task, self._members_max)
                 channel.until_s = math.inf
                 request = protocol.decode(await channel.receive(protocol.REQUEST.size, protocol.REQUEST.size, _IDLE_S))
                 if key not in self._membership.members:
@@ -120,16 +122,17 @@ class Listener:
         except MemberFailed:
             pass  # only the side that asks has something to do about it
         finally:
-            self._strangers.pop(channel, None)
-            self._members.pop(channel, None)
+            self._strangers.pop(task, None)
+            self._members.pop(task, None)
             channel.close()
 
 
-def _mark_used(channels: dict[Channel, None], channel: Channel, limit: int) -> None:
-    """Move the channel to the end. Above the limit, close the one that was used least recently."""
-    channels.pop(channel, None)
-    channels[channel] = None
-    if len(channels) > limit:
-        oldest = next(iter(channels))
-        del channels[oldest]
-        oldest.interrupt()
+def _mark_used(tasks: dict[asyncio.Task[Any], None], task: asyncio.Task[Any], limit: int) -> None:
+    """Move the task of a connection to the end. Above the limit, cancel the one that was used least recently. It would not
+    notice a shutdown of its socket while it waits for something else."""
+    tasks.pop(task, None)
+    tasks[task] = None
+    if len(tasks) > limit:
+        oldest = next(iter(tasks))
+        del tasks[oldest]
+        oldest.cancel()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -62,6 +63,28 @@ class Share:
         finally:
             if self._waiting.pop(granted, None) is None:
                 self.give(size, member)
+
+
+class Overdraft:
+    """Bounds the blocks that answers keep alive outside the shares. An asker decides for how long."""
+
+    def __init__(self, blocks_max: int) -> None:
+        self.blocks_max = blocks_max
+        self._answers: Counter[int] = Counter()
+
+    @contextlib.contextmanager
+    def keeping(self, block_id: int) -> Iterator[bool]:
+        """Whether an answer may keep the block that has this `id()`. Answers that share a block count once."""
+        if block_id not in self._answers and len(self._answers) >= self.blocks_max:
+            yield False
+            return
+        self._answers[block_id] += 1
+        try:
+            yield True
+        finally:
+            self._answers[block_id] -= 1
+            if not self._answers[block_id]:
+                del self._answers[block_id]
 
 
 class GroupMemory:

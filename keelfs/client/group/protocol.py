@@ -41,9 +41,10 @@ class Op(enum.IntEnum):
     RELAY = 4  # pass on the block that you are receiving
     COPY = 5  # send the block only if you have it
     HOLDS = 6
-    WARM = 7  # get the block and keep it
+    WARM = 7  # get the block and keep it, because a user has asked for it
     EVICT = 8
     PUT = 9  # keep this block. After YES, DATA follows, and another answer
+    PREFETCH = 10  # like WARM, but evict no block that is in use
 
 
 class Kind(enum.IntEnum):

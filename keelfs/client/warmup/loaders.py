@@ -45,7 +45,7 @@ class Loader(abc.ABC):
     async def holds(self, block: WarmupBlock) -> bool: ...
 
     @abc.abstractmethod
-    async def _load(self, block: WarmupBlock) -> bool:
+    async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         """Returns whether the block had to be fetched."""
 
     async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
@@ -67,7 +67,7 @@ class Loader(abc.ABC):
             if ref in self._loading:
                 self._slots.release()
             else:
-                self._loading[ref] = asyncio.create_task(self._load(block))
+                self._loading[ref] = asyncio.create_task(self._load(block, is_requested=is_requested))
                 self._loading[ref].add_done_callback(lambda task: self._loaded(ref, task))
         return self._loading.get(ref)
 
@@ -100,7 +100,7 @@ class DiskLoader(Loader):
     async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         return bool(await self.cache.run(block.key, lambda disk: disk.holds(block.key, renew=is_requested)))
 
-    async def _load(self, block: WarmupBlock) -> bool:
+    async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         try:
             if self.cache.is_in_service and await self._source.keep(block.ref, block.place):
                 return True
@@ -125,12 +125,18 @@ class GroupLoader(Loader):
     async def holds(self, block: WarmupBlock) -> bool:
         return await self.group.holds(block.ref, block.place)
 
-    async def _load(self, block: WarmupBlock) -> bool:
-        if await self.holds(block):
+    async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+        if is_requested and block.ref in self._loading:  # that may be a prefetch, which its owner may refuse
+            await asyncio.wait([self._loading[block.ref]])
+        return False
+
+    async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+        """The owner hears of a request even if it has the block. Otherwise the rest of the same warm-up could evict it."""
+        if (was_held := await self.holds(block)) and not is_requested:
             return False
         try:
-            await self.group.warm(block.ref, block.place)
+            await self.group.warm(block.ref, block.place, is_requested=is_requested)
         except FsError as error:
             self._refused()
             raise FsError(NOT_IN_GROUP, error.detail) from error
-        return True
+        return not was_held
