@@ -104,7 +104,7 @@ class Listener:
             self._tasks.start(self._serve(Channel(sock, self._threads, self._settings.silence_s)))
 
     async def _serve(self, channel: Channel) -> None:
-        task = asyncio.current_task()
+        task = asyncio.current_task()  # noqa: TID251  # no operation runs this
         assert task is not None
         try:
             _mark_used(self._strangers, task, self._strangers_max)
