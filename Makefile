@@ -107,7 +107,7 @@ bench: setup-dev ## ratios against a local directory and JuiceFS, written to ben
 	$(MAKE) bench-data
 
 bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/benchmarks.md
-	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)"
+	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
 
 bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its program, if it is not in PATH
 	$(BIN)/python -m bench metadata scenario modes s3 report --goals-only --rounds 1 --systems keelfs,juicefs,keelfs3,passthrough --juicefs "$(JUICEFS)"

@@ -58,9 +58,9 @@ class Experiment:
     def keelfs(self, *options: str) -> System:
         return System(KEELFS, lambda cache: self._site.mount([STORE], *options, cache=cache), self._site.objects)
 
-    def juicefs(self) -> tuple[str, System]:
+    def juicefs(self, *options: str) -> tuple[str, System]:
         """With its name and version."""
-        title, mount = start_juicefs(self._site)
+        title, mount = start_juicefs(self._site, *options)
         return title, System(JUICEFS, partial(mount, [STORE]), self._site.objects)
 
     @contextlib.contextmanager
@@ -78,7 +78,7 @@ class Experiment:
             yield System(LOCKED, mount, objects, lock)
 
     def turn(self, system: System, cases: Collection[str]) -> None:
-        """Write new files and read them. Writing, cold reading and cached reading each get a new mount, with empty memory."""
+        """Write new files and read them. Each case gets a new mount, so that none finds the data in memory."""
         folder, found = self._site.fresh("streams").name, {}
         with self._storage(system) as cache:
             with self._mounted(system, cache) as (root, meter):
@@ -91,16 +91,14 @@ class Experiment:
                     found["cold"] = self._run(system, "cold", meter, root / folder, is_wanted="cold" in cases)
                     if cached:
                         self._fill(meter, root / folder)
-            if cached:
-                found |= self._from_cache(system, cached, cache, folder)
+            found |= {case: self._from_cache(system, case, cache, folder) for case in cached}
         for case in cases:
             self.samples[system.name, case].append(found[case])
 
-    def _from_cache(self, system: System, cases: Sequence[str], cache: Path, folder: str) -> dict[str, Sample]:
+    def _from_cache(self, system: System, case: str, cache: Path, folder: str) -> Sample:
         for _ in range(_FILLS_MAX):
             with self._mounted(system, cache) as (root, meter):
-                found = {case: self._run(system, case, meter, root / folder) for case in cases}
-                if all(map(self._is_cached, found.values())):
+                if self._is_cached(found := self._run(system, case, meter, root / folder)):
                     return found
                 self._fill(meter, root / folder)
         raise BenchError(f"{system.name} does not keep the files in its disk cache; check the free space of --home")

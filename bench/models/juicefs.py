@@ -13,8 +13,9 @@ from bench.programs import run
 from bench.systems import with_juicefs
 
 
-def start_juicefs(site: Site) -> tuple[str, Callable[..., list[Path]]]:
-    """Start Redis and format a volume. Returns the system's name, and a function that mounts it as `Site.mount` does."""
+def start_juicefs(site: Site, *more: str) -> tuple[str, Callable[..., list[Path]]]:
+    """Start Redis and format a volume. Returns the system's name, and a function that mounts it as `Site.mount` does,
+    with `more` options."""
     setup = with_juicefs(site.settings.home, site.settings.juicefs)
     redis = ["redis-server", "--protected-mode", "no", "--dir", str(site.home), "--save", "", "--appendonly", "yes"]
     site.await_port(META, 6379, site.start("metadata", META, redis))
@@ -24,7 +25,7 @@ def start_juicefs(site: Site) -> tuple[str, Callable[..., list[Path]]]:
     quiet = ["--no-usage-report", "--no-syslog", *(["--backup-meta", "0"] if setup.trash_days else [])]
 
     def mount(hosts: Sequence[str], cache: Path | None = None) -> list[Path]:
-        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01"]
+        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01", *more]
         places = site.mount_with(hosts, lambda own: [setup.juicefs, "mount", *options, "--cache-dir", str(own), meta], cache)
         for pid in with_descendants(site.pids("mounts")[-1]):  # as root, it raises its own priority
             for thread in Path(f"/proc/{pid}/task").iterdir():
