@@ -25,7 +25,7 @@ import pytest
 
 from tests.cluster import Cluster
 from tests.integration.data_load import PROGRAMS, some_size
-from tests.integration.unreliable_s3 import FAULTS, UnreliableS3
+from tests.integration.unreliable_s3 import FAULTS, UnreliableS3, mismatch
 from tests.waiting import DEADLINE_S, wait_for
 
 SOAK_S: Final = float(os.environ.get("KEELFS_SOAK_SECONDS", 20 * 60))
@@ -125,7 +125,7 @@ def soak(home: Path, *, duration_s: float, phase_s: float, stall_s: float) -> No
         env = {"AWS_SHARED_CREDENTIALS_FILE": str(keys), "AWS_EC2_METADATA_DISABLED": "true"}
         cluster = stack.enter_context(Cluster(home / "volume", options=_SERVER, store=s3.url, env=env))
         cluster.start("--block-size", "512KiB")
-        mount = cluster.mount("a", *_MOUNT, "--cache-dir", bad_disk)  # beside its usual one
+        mount = cluster.mount("a", *_MOUNT, "--cache-dir", f"{bad_disk}:{home / 'good-disk'}")
         other = cluster.mount("b", "--cache-size", "0")
         stack.callback(lambda: print(s3.faults, f"in {s3.used.total()} requests", cluster.log("a")[-4000:], sep="\n"))
         shutil.copytree(originals, other / "data")
@@ -157,6 +157,21 @@ def soak(home: Path, *, duration_s: float, phase_s: float, stall_s: float) -> No
 def _no_other_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"):
         monkeypatch.delenv(name, raising=False)
+
+
+@pytest.mark.parametrize(
+    ("header", "value"),
+    [
+        ("content-md5", "JfnnlDI7RTiF9RgfG2JNCw=="),
+        ("x-amz-checksum-crc32", "y/Q5Jg=="),
+        ("x-amz-checksum-crc32c", "4waSgw=="),
+        ("x-amz-checksum-crc64nvme", "rosUhgp5mIg="),
+        ("x-amz-content-sha256", "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
+    ],
+)
+def test_the_store_computes_the_checksum_of_an_upload(header: str, value: str) -> None:
+    assert not mismatch({header: value}, b"123456789")
+    assert mismatch({header: value}, b"123456788")
 
 
 def test_programs_see_none_of_the_faults_of_one_round(home: Path) -> None:

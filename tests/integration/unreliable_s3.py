@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import hashlib
 import random
 import re
 import select
 import socket
 import struct
 import threading
+import zlib
 from collections import Counter
+from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Final, Self
+
+import anycrc
+from crc32c import crc32c
 
 from bench.s3_server import Answer, Bucket
 from tests.waiting import let_pass
@@ -29,6 +36,14 @@ FAULTS: Final = {
     "damaged request": ("PUT",),
 }
 _TRICKLES: Final = 16
+_CRC64: Final = anycrc.Model("CRC64-NVME")
+_CHECKSUMS: Final[dict[str, Callable[[bytes], bytes]]] = {
+    "content-md5": lambda body: hashlib.md5(body, usedforsecurity=False).digest(),
+    "x-amz-checksum-crc32": lambda body: zlib.crc32(body).to_bytes(4),
+    "x-amz-checksum-crc32c": lambda body: crc32c(body).to_bytes(4),
+    "x-amz-checksum-crc64nvme": lambda body: _CRC64.calc(body).to_bytes(8),
+    "x-amz-checksum-sha256": lambda body: hashlib.sha256(body).digest(),
+}
 
 
 class UnreliableS3(ThreadingHTTPServer):
@@ -62,6 +77,8 @@ class UnreliableS3(ThreadingHTTPServer):
         return fault
 
     def damaged(self, data: bytes) -> bytes:
+        if not data:
+            return data
         at = self.chance.randrange(len(data))
         return data[:at] + bytes([data[at] ^ 1 << self.chance.randrange(8)]) + data[at + 1 :]
 
@@ -78,10 +95,13 @@ def _refusal(status: HTTPStatus, code: str) -> Answer:
     return Answer(status, f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode())
 
 
-def _has_checksum(headers: dict[str, str]) -> bool:
-    """Whether S3 could notice damage to the body. Otherwise it stores what arrives."""
-    is_signed = re.fullmatch("[0-9a-f]{64}", headers.get("x-amz-content-sha256", ""))
-    return bool(is_signed) or any(re.match("content-md5|x-amz-checksum-(crc|sha)", name) for name in headers)
+def mismatch(headers: dict[str, str], body: bytes) -> str:
+    """S3's error code if the body does not match a checksum of the request, else empty. Without one, S3 stores what arrives."""
+    signed = headers.get("x-amz-content-sha256", "")
+    if re.fullmatch("[0-9a-f]{64}", signed) and signed != hashlib.sha256(body).hexdigest():
+        return "XAmzContentSHA256Mismatch"
+    is_wrong = any(base64.b64decode(headers[name]) != digest(body) for name, digest in _CHECKSUMS.items() if name in headers)
+    return "BadDigest" if is_wrong else ""
 
 
 class _Request(BaseHTTPRequestHandler):
@@ -115,9 +135,9 @@ class _Request(BaseHTTPRequestHandler):
         if fault == "throttle":
             return fault, _refusal(HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown")
         if fault == "damaged request":
-            if _has_checksum(headers):
-                return fault, _refusal(HTTPStatus.BAD_REQUEST, "BadDigest")
             body = server.damaged(body)
+        if code := mismatch(headers, body):
+            return fault, _refusal(HTTPStatus.BAD_REQUEST, code)
         answer = server.bucket.answer(self.command, self.path, headers, body)
         return fault, answer._replace(body=server.damaged(answer.body)) if fault == "damaged answer" else answer
 
