@@ -243,7 +243,8 @@ class JuiceFS(System):
             store = ["--storage", "minio", "--bucket", f"http://{self._s3}/bench", "--access-key", "b", "--secret-key", "b"]
         run([program, "format", *store, *(["--trash-days", str(days)] if days else []), meta, "bench"])
         quiet = ["--no-usage-report", "--no-syslog", "--metrics", "127.0.0.1:0", *(["--backup-meta", "0"] if days else [])]
-        self._mount(self.mount, [program, "mount", *quiet, "--cache-dir", f"{self.home}/cache", "--cache-size", "4096", meta])
+        cache = ["--cache-dir", f"{self.home}/cache", "--cache-size", "4096", "--free-space-ratio", "0.01"]
+        self._mount(self.mount, [program, "mount", *quiet, *cache, meta])
         for pid in self._pids:  # it gives itself nice -19 as root; all run at equal priority here
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), 0)

@@ -50,6 +50,11 @@ from tests.zygote import zygote
 VOLUME: Final = "test"
 #: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/internals/testing.md).
 DURABILITY: Final = {"leases": "async", "dirsync": "dirsync", "sync": "sync"}[os.environ.get("KEELFS_TEST_MODE", "leases")]
+#: For every program of the tests, also one with an environment of its own.
+SUITE_SETTINGS: Final = {
+    "KEELFS_DEFAULT_DURABILITY": DURABILITY,  # of new volumes, however a test creates them
+    "KEELFS_CACHE_FREE": "0",  # what the caches keep must not depend on how full this machine's disk is
+}
 
 
 def keelfs(

@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 from tests import groups
-from tests.cluster import DURABILITY, Cluster
+from tests.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.zygote import zygote
 
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
@@ -35,10 +35,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 gc.set_threshold(20_000, 10, 10)
 
-# The default for new volumes, however a test creates them.
-os.environ["KEELFS_DEFAULT_DURABILITY"] = DURABILITY
-# What the caches keep must not depend on how full this machine's disk is.
-os.environ["KEELFS_CACHE_FREE"] = "0"
+os.environ.update(SUITE_SETTINGS)
 
 # An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
 settings.register_profile("patient", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.cluster import SUITE_SETTINGS
 from tests.zygote import zygote
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -131,7 +132,7 @@ def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
             "HOME": str(tmp_path / "home"),
             "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
             "LANG": os.environ.get("LANG", "C.UTF-8"),
-            "KEELFS_DEFAULT_DURABILITY": os.environ["KEELFS_DEFAULT_DURABILITY"],
+            **SUITE_SETTINGS,
         },
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

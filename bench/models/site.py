@@ -145,15 +145,7 @@ class Site:
 
     def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME, cache: Path | None = None) -> list[Path]:
         """A mount of KeelFS on each host. Its cache is empty, unless the caller gives it one."""
-        command = [
-            *_KEELFS,
-            "mount",
-            f"--cache-size={CACHE_MIB}MiB",
-            "--cache-free=1%",
-            *self.settings.mount_options,
-            *options,
-            self.url(volume),
-        ]
+        command = [*_KEELFS, "mount", f"--cache-size={CACHE_MIB}MiB", *self.settings.mount_options, *options, self.url(volume)]
         return self.mount_with(hosts, lambda own: [*command, f"--cache-dir={own}"], cache)
 
     def mount_with(

@@ -6,12 +6,13 @@ import os
 import re
 import subprocess
 import sys
+from argparse import Namespace
 from dataclasses import replace
 
 import pytest
 
 from bench.data import tables
-from bench.data.__main__ import PARTS
+from bench.data.__main__ import PARTS, conditions
 from bench.data.lock_time import LockTime
 from bench.data.meter import Sample
 from bench.models.figures import table
@@ -69,6 +70,18 @@ def test_the_projection_takes_the_lowest_limit_and_the_disk_cache_needs_no_link(
         ("12.5", "link"),
         ("25", "event loop"),
     ]
+
+
+def test_the_conditions_say_who_built_the_peer():
+    options = Namespace(rounds=3, scale=1, mount_options=[], juicefs_origin="a third party's build")
+    assert conditions(options, "JuiceFS 1.4.2").endswith("3 rounds. Origin of JuiceFS 1.4.2: a third party's build.")
+    assert conditions(options, "").endswith("3 rounds.")
+
+
+@pytest.mark.parametrize("package", ["bench", "jepsen"])
+def test_the_caches_of_a_run_work_on_a_nearly_full_disk(package):
+    program = f"import os, {package}; print(os.environ['KEELFS_CACHE_FREE'])"
+    assert subprocess.check_output([sys.executable, "-Sc", program], env={}, cwd=DOCUMENT.parents[1]) == b"1%\n"
 
 
 def test_every_part_of_the_data_path_is_described():

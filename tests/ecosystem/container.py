@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.tls.certificates import make_client
-from tests.cluster import Cluster
+from tests.cluster import SUITE_SETTINGS, Cluster
 from tests.ecosystem.programs import VALUES, summary
 from tests.integration.object_servers import CREDENTIALS, Bucket, Processes, start_moto
 
@@ -94,7 +94,7 @@ class Team:
 
 
 def _run(command: list[object], env: dict[str, str]) -> str:
-    env = {**env, "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
+    env = {**SUITE_SETTINGS, **env, "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
     done = subprocess.run(list(map(str, command)), env=env, capture_output=True, text=True, check=False, umask=0o022)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Traceback" not in done.stderr, done.stderr

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from keelfs.admin.node import local_plan
-from tests.cluster import DURABILITY, keelfs
+from tests.cluster import SUITE_SETTINGS, keelfs
 from tests.waiting import wait_for
 
 
@@ -24,7 +24,7 @@ class LocalCluster:
         self.mountpoint = home / "mnt"
         self.env = {
             **{name: value for name, value in os.environ.items() if not name.startswith("KEELFS_")},
-            "KEELFS_DEFAULT_DURABILITY": DURABILITY,
+            **SUITE_SETTINGS,
             "KEELFS_CONFIG": str(self.directory / "keelfs.toml"),
         }
 

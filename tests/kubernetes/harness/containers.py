@@ -26,6 +26,8 @@ PAUSE: Final = "localhost/pause:1"
 
 USER: Final = 65532  # of the KeelFS image
 BUILD: Final = ("env", "BASE=mmdebstrap", ROOT / "packaging/build-image")
+#: The nodes' disk is the machine's, however full it is. A StorageClass cannot go below 16%.
+_CACHE_FREE: Final = "KEELFS_CACHE_FREE=0"
 _TOOLS: Final = ("fio", "git", "getfacl", "setfacl", "getfattr", "setfattr", "flock")
 #: The names in buildah's storage. They differ from those of `make image`, so the tests replace no image of the developer.
 _SYSTEM, _LATEST = "localhost/keelfs-test:system", "localhost/keelfs-test:latest"
@@ -58,8 +60,8 @@ def build(archive: Path) -> None:
         run(*BUILD, "--target", "system", "--tag", _SYSTEM)
         _copy_tools(tools)
         images = {
-            KEELFS: keelfs,
-            KEELFS_NEXT: _derive(f"FROM {keelfs}\nENV IMAGE_TAG=next", tools),
+            KEELFS: _derive(f"FROM {keelfs}\nENV {_CACHE_FREE}", tools),
+            KEELFS_NEXT: _derive(f"FROM {keelfs}\nENV {_CACHE_FREE} IMAGE_TAG=next", tools),
             WORKLOAD: _derive(_WORKLOAD, tools),
             PAUSE: _derive(f'FROM {_SYSTEM}\nUSER 65535:65535\nCMD ["sleep", "2147483647"]', tools),
         }
@@ -74,7 +76,7 @@ def build(archive: Path) -> None:
                 source,
                 f"oci:{layout}:{image}",
             )
-        run("buildah", "rmi", images[KEELFS_NEXT])
+        run("buildah", "rmi", images[KEELFS], images[KEELFS_NEXT])
         run("tar", "-cf", archive, "-C", layout, ".")
 
 
