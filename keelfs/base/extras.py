@@ -8,10 +8,12 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
-#: For each extra: the feature that needs it, and the modules that it installs.
+#: For each extra: the feature that needs it, and the modules that `require` looks for. The stores catch their own ImportError.
 EXTRAS: Final = {
+    "azure": ("an identity in Azure", ()),
     "dashboard": ("the dashboard", ("jinja2", "starlette", "uvicorn")),
     "gateway": ("the gateway", ("a2wsgi", "starlette", "uvicorn", "wsgidav")),
+    "gcs": ("a bucket in Google Cloud", ()),
     "kubernetes": ("the Kubernetes driver", ("lightkube", "starlette", "uvicorn")),
     "pyfuse3": ("--driver pyfuse3", ("pyfuse3",)),
     "tracing": ("--trace-slow", ("opentelemetry",)),

@@ -192,7 +192,7 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
 
 
 _LOCAL_ADVICE: Final = (
-    "Clients use a file:// store directly, and its files are private. Run as the user who owns it, or keep the volume in S3"
+    "Clients use a file:// store directly, and its files are private. Run as the user who owns it, or use a bucket"
 )
 _BUCKET_ADVICE: Final = (
     "Check that the credentials ({}) are those of the volume's store. Keys that only allow reading need a read-only client"

@@ -46,6 +46,10 @@ def config_file() -> Path | None:
     return None
 
 
+#: Other tools count megabits. As bytes a second, such a number would make every read seem to hang.
+_BARE_RATE_MIN: Final = 100_000
+
+
 class Settings(BaseSettings):
     """Every value is text as on the command line (but for switches); the command that uses it parses it."""
 
@@ -99,8 +103,13 @@ class Settings(BaseSettings):
 
         if not (timeout_s := parse_duration(self.store_timeout, wrong("store_timeout"))):
             raise wrong("store_timeout")("it must be above 0; write for example 30s or 10m")
-        up, down = (parse_size(getattr(self, name), wrong(name)) for name in ("upload_limit", "download_limit"))
-        return StoreLimits(timeout_s, up, down)
+
+        def rate(name: str, text: str) -> int:
+            if text.isdecimal() and 0 < int(text) < _BARE_RATE_MIN:
+                raise wrong(name)(f"{text} would be bytes a second; add a unit, as in {text}MiB")
+            return parse_size(text, wrong(name))
+
+        return StoreLimits(timeout_s, rate("upload_limit", self.upload_limit), rate("download_limit", self.download_limit))
 
     def tls_files(self, servers: Iterable[Address | str]) -> ClientTlsFiles | None:
         """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a

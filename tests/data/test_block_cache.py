@@ -515,3 +515,10 @@ async def test_a_client_starts_and_ends_while_its_disk_hangs(disks: Disks, monke
     assert starting.result().disks_out == 1
     starting.result().close()
     assert await unless_it_hangs(disks.answers.wait) is None
+
+
+def test_commas_between_directories_do_not_put_the_cache_on_another_disk(tmp_path: Path) -> None:
+    with pytest.raises(ClientError, match="with colons"):
+        parse_directories("/nvme0,/nvme1")
+    (old := tmp_path / "a,/b").mkdir(parents=True)
+    assert parse_directories(str(old)) == (old,)

@@ -66,6 +66,12 @@ def test_a_wrong_value_is_named(name: str, value: object) -> None:
         config_of(URL, {name: value})
 
 
+def test_a_limit_in_megabits_is_not_taken_for_bytes() -> None:
+    with pytest.raises(ValueError, match="download_limit: 800 would be bytes a second"):
+        config_of(URL, {"download_limit": "800"})
+    assert config_of(URL, {"store_timeout": 90, "upload_limit": 1 << 20, "download_limit": 2 << 20}).store == LIMITS
+
+
 def test_the_options_of_fstab_and_kubernetes() -> None:
     options = "store_timeout=90s,upload_limit=1MiB,download_limit=2MiB"
     assert translate(options).arguments == Options.parse([options]).arguments() == FLAGS

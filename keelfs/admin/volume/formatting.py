@@ -18,9 +18,17 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.config.settings import settings as site_settings
+from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.encryption import Encryption
-from keelfs.objects.object_store import store_errors
-from keelfs.objects.stores import make_store, open_store
+from keelfs.objects.object_store import (
+    NoCredentials,
+    ObjectDenied,
+    ObjectStore,
+    ObjectStoreError,
+    ObjectStoreFull,
+    store_errors,
+)
+from keelfs.objects.stores import is_local, make_store, open_store
 from keelfs.protos import admin_pb2
 
 #: Default number of days for which a new volume keeps removed files.
@@ -35,9 +43,27 @@ def check_store(store: str, name: str) -> bool:
         if make_store(store):
             say(f"created {store}")
         with closing(open_store(store)) as opened:
-            opened.probe()
+            _probe(opened, store)
             mirror_store.require_none(opened)
             return next(iter(opened.list(f"{name}/")), None) is None
+
+
+def _probe(store: ObjectStore, url: str) -> None:
+    """A bucket's refusal names neither the variables nor the options that have caused it."""
+    try:
+        store.probe()
+    except ObjectStoreError as error:
+        if is_local(url) or error.transient or isinstance(error, NoCredentials | ObjectStoreFull):
+            raise
+        bucket, checks = Bucket.of(url), list[str]()
+        if isinstance(error, ObjectDenied):
+            checks.append(f"the credentials ({bucket.cloud.credentials}) are right, and may write, read and delete")
+        if options := [name for name, header in bucket.cloud.upload_options.items() if header in dict(bucket.upload_headers)]:
+            checks.append(f"the store accepts the URL's {' and '.join(options)}")
+        if not checks:
+            raise
+        why = f"{str(error).rstrip('.')}. Check that {', and that '.join(checks)}"
+        raise ObjectStoreError(why, transient=False, exit_code=error.exit_code) from error
 
 
 def create_volume(

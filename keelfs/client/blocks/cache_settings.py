@@ -31,11 +31,13 @@ def parse_directories(text: str) -> tuple[Path, ...]:
     names = [text] if is_one else text.split(SEPARATOR)
     if not all(names):
         raise ClientError(f"the list of cache directories {text!r} has an empty entry", exit_code=ExitCode.USAGE)
+    if any(",/" in name and not os.path.isdir(name) for name in names):
+        raise ClientError(f"cache_dir: separate the directories in {text!r} with colons, not commas", exit_code=ExitCode.USAGE)
     return tuple(dict.fromkeys(Path(name).absolute() for name in names))
 
 
 def parse_free_share(text: str) -> float:
     """From a percentage. Raises ClientError."""
     if (found := _PERCENT.fullmatch(text)) is None:
-        raise ClientError(f"{text!r} is not a share of a disk; write for example 10% or 0", exit_code=ExitCode.USAGE)
+        raise ClientError(f"cache_free: {text!r} is not a percentage; write for example 10% or 0", exit_code=ExitCode.USAGE)
     return float(found[1] or 0) / 100

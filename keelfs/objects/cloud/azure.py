@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from keelfs.base import extras
 from keelfs.base.log import quiet_library
 from keelfs.objects.cloud.account import Request, Secret, canonical, md5_header, no_credentials, require_tls
 from keelfs.objects.cloud.bucket import Bucket
@@ -80,8 +81,8 @@ class AzureAccount:
         try:
             from azure.core.exceptions import AzureError
             from azure.identity import DefaultAzureCredential
-        except ImportError:
-            raise no_credentials(self._bucket, "an identity needs another package: pip install 'keelfs[azure]'") from None
+        except ImportError as error:
+            raise no_credentials(self._bucket, extras.missing("azure", error)) from None
         quiet_library("azure", keep_errors=True)
         try:
             self._identity = self._identity or DefaultAzureCredential()

@@ -207,7 +207,7 @@ def _stamps(files: Sequence[str]) -> list[object]:
 
 
 def _keys_in_file(bucket: Bucket) -> dict[str, str]:
-    """Its lines are NAME=VALUE."""
+    """Its lines are NAME=VALUE, perhaps as for a shell. To ignore those would silently select other credentials."""
     if not (path := os.environ.get(KEYS_VARIABLE)):
         return {}
     try:
@@ -215,4 +215,4 @@ def _keys_in_file(bucket: Bucket) -> dict[str, str]:
             lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]
     except OSError as error:
         raise no_credentials(bucket, f"cannot read {path}, which {KEYS_VARIABLE} names: {error.strerror}") from None
-    return {name.strip().upper(): value.strip() for name, _, value in lines}
+    return {name.strip().removeprefix("export ").strip().upper(): value.strip().strip("'\"") for name, _, value in lines}

@@ -35,6 +35,8 @@ _TRANSIENT: Final = DAMAGED | frozenset(
     | {"KMS.ThrottlingException", "RequestLimitExceeded", "ServiceUnavailable", "SlowDown", "SlowDownRead", "SlowDownWrite"}
     | {"Throttling", "ThrottlingException", "TooManyRequests"}
 )
+_ADVICE: Final = {_SKEWED: "set this machine's clock right", "407": "the proxy wants a login; check HTTP_PROXY and NO_PROXY"}
+_NEEDS_TLS: Final = "the server expects TLS; write https://"  # MinIO and nginx say so, in words of their own
 _CODE: Final = re.compile(rb"<Code>([\w.]{1,64})</Code>")
 _MESSAGE: Final = re.compile(rb"<Message>([ -;=-~]{1,200})")
 
@@ -59,8 +61,10 @@ def refusal(answer: Answer, doing: str, key: str | None, *, is_secret: bool = Fa
         return ObjectMissing(key)
     message = None if is_secret else _MESSAGE.search(answer.body)
     text = f"cannot {doing}: {code} {message[1].decode() if message else ''}".rstrip()
+    if advice := _NEEDS_TLS if code == "400" and b"HTTPS" in bytes(answer.body) else _ADVICE.get(code):
+        text += f" ({advice})"
     if code in _TRANSIENT:
-        return ObjectStoreError(text + (" (set this machine's clock right)" if code == _SKEWED else ""), transient=True)
+        return ObjectStoreError(text, transient=True)
     if code in _FULL or status == 507:
         return ObjectStoreFull(text)
     if code in _KEYS_REFUSED or status == 401:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from crc32c import crc32c
 
+from keelfs.base import extras
 from keelfs.base.log import quiet_library
 from keelfs.objects.cloud.account import Request, Secret, canonical, location, no_credentials, require_tls
 from keelfs.objects.cloud.bucket import Bucket
@@ -95,8 +96,9 @@ class GcsAccount:
     def _google(self) -> Iterator[None]:
         try:
             from google.auth.exceptions import GoogleAuthError
-        except ImportError:
-            raise ObjectStoreError("gs:// needs another package: pip install 'keelfs[gcs]'", transient=False) from None
+        except ImportError as error:
+            why = extras.missing("gcs", error)
+            raise ObjectStoreError(str(why), transient=False, exit_code=why.exit_code) from None
         try:
             yield
         except (ValueError, TypeError, AttributeError):  # their texts may quote the key

@@ -29,6 +29,8 @@ STALL_S: Final = 20.0
 #: Far more than any of our objects or a page of a listing; a server may send anything.
 ANSWER_BYTES_MAX: Final = 1 << 30
 BEYOND_END: Final = 416
+_NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")  # the second since OpenSSL 3.2
+_NO_TUNNEL: Final = "Tunnel connection failed: "  # http.client has only this text, which the status follows
 _ERROR_BYTES_MAX: Final = 64 << 10
 _SEND_BYTES: Final = 256 << 10  # the time-out of a socket is for a whole call
 _CONNECTIONS: Final = 256
@@ -82,7 +84,7 @@ class Http:
                 answer.close()  # the connection is back in its pool if the answer was complete
                 answer.release_conn()
         except (urllib3.exceptions.HTTPError, http.client.HTTPException, OSError) as error:
-            raise _failure(error, f"cannot {doing} at {urlsplit(url).netloc}") from None
+            raise _failure(error, f"cannot {doing} at {_route(url)}") from None
 
     def close(self) -> None:
         for pool in list(self._pools.values()):
@@ -95,6 +97,9 @@ class Http:
             options: Any = {"maxsize": _CONNECTIONS, "ssl_context": _tls() if url.startswith("https:") else None}
             if proxy is None:
                 self._pools[origin] = urllib3.PoolManager(**options)
+            elif not proxy.lower().startswith(("http://", "https://")):
+                why = "a proxy's URL starts with http:// or https://; check HTTPS_PROXY and HTTP_PROXY"
+                raise ObjectStoreError(f"cannot reach {_route(url)}: {why}", transient=False)
             else:
                 user = urllib3.util.parse_url(proxy).auth
                 login = urllib3.make_headers(proxy_basic_auth=unquote(user) if user else None)
@@ -198,6 +203,12 @@ def _error_text(answer: Any) -> bytes:
     return text
 
 
+def _route(url: str) -> str:
+    """For messages: the server, and the proxy without its password."""
+    proxy = (proxy_for(url) or "").partition("://")[2].rpartition("@")[2].rstrip("/")
+    return urlsplit(url).netloc + (proxy and f" through the proxy {proxy}")
+
+
 def _failure(error: BaseException, what: str) -> ObjectStoreError:
     """Only the texts of the operating system and of OpenSSL are passed on: the others may repeat the URL."""
     kinds = urllib3.exceptions
@@ -207,6 +218,11 @@ def _failure(error: BaseException, what: str) -> ObjectStoreError:
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = "if a private authority has signed it, name its certificate in AWS_CA_BUNDLE"
         return Unreachable(f"{what}: its certificate is not trusted ({error.verify_message}); {advice}", transient=True)
+    if getattr(error, "reason", None) in _NOT_TLS:
+        return Unreachable(f"{what}: its answer is not TLS; if it serves only HTTP, write http://", transient=True)
+    if str(error).startswith(_NO_TUNNEL):
+        status = str(error).removeprefix(_NO_TUNNEL)[:3]
+        return Unreachable(f"{what}: the proxy refuses with {status}; check HTTPS_PROXY and NO_PROXY", transient=True)
     if isinstance(error, TimeoutError):
         return kind(f"{what}: it does not answer", transient=True)
     if isinstance(error, http.client.IncompleteRead | http.client.RemoteDisconnected):
