@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
+import re
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 DEADLINE_S: Final = 60.0
@@ -48,3 +51,11 @@ def let_pass(seconds: float, why: str) -> None:
 async def let_pass_async(seconds: float, why: str) -> None:
     """The same on an event loop."""
     await asyncio.sleep(seconds)
+
+
+def waits_for_fuse(pid: int) -> bool:
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            if re.search("request_wait_answer|fuse_simple_request", (thread / "stack").read_text()):
+                return True
+    return False

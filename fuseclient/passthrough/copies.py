@@ -4,6 +4,7 @@
 - A warmed file evicts the copies that were opened least recently. A file that was only read evicts only others of its kind, and
   only idle ones: otherwise a data set above the limit would be copied in every epoch.
 - A copy in use is never evicted. It grows with its file, and evicts others as a warmed file does. Without room it stays behind.
+- Threads create, remove and measure. So a disk that hangs stops only the files that have a copy on it.
 """
 
 from __future__ import annotations
@@ -79,6 +80,9 @@ class Copies:
         self._waiting: set[int] = set()  # files that were read, and get their copies one after the other
         self._one_at_a_time = asyncio.Lock()
         self._is_possible = True
+        self._free_bytes = 0  # as last measured
+        self._measuring: asyncio.Future[None] | None = None
+        self._removals: set[asyncio.Future[None]] = set()
 
     async def start(self) -> None:
         """Take over the copies of earlier workers, and start the background work."""
@@ -97,14 +101,15 @@ class Copies:
         self._parts.start(self._run())
 
     async def _inherit(self, ino: int, record: CopyRecord) -> None:
-        local = CopyFile(self._directory.path / str(ino), is_new=False, is_exposed=record.is_exposed)
+        await self._measure()
+        path = self._directory.path / str(ino)
+        local = await self._parts.in_thread(partial(CopyFile, path, is_new=False, is_exposed=record.is_exposed))
         copy = self.table[ino] = Copy(ino, local, record, self._parts, self._reserve, is_inherited=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
                 fh = await self._parts.io.open_own(ino)
             except FsError:
-                local.unlink()
-                local.close()
+                await self._parts.in_thread(partial(_discard, local))
                 raise
             self.use(copy)
             self._parts.io.release(ino, fh)
@@ -176,18 +181,19 @@ class Copies:
         size = file.data.size
         if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino) or self._is_written(ino):
             return False
-        self._directory.renew()
+        await self._parts.in_thread(self._directory.renew)
+        await self._measure()
         if not self._make_room(size, 1, is_warmed):
             if is_warmed:
                 _log.warning("a warmed file gets no passthrough copy; raise --passthrough, or free space on the disk", ino=ino)
             return False
         self._reserved[ino] = size
-        local = CopyFile(self._directory.path / str(ino), is_new=True)
+        await self.removed()
+        local = await self._parts.in_thread(partial(CopyFile, self._directory.path / str(ino), is_new=True))
         try:
             record = CopyRecord(await self._parts.in_thread(partial(self._register, local)), is_warmed)
         except OSError as error:
-            local.unlink()
-            local.close()
+            await self._parts.in_thread(partial(_discard, local))
             if error.errno in _REMEDIES:
                 self._is_possible = False
                 _log.warning(f"this mount cannot use passthrough: {_REMEDIES[error.errno]}", why=error.strerror)
@@ -223,8 +229,7 @@ class Copies:
         """Evict copies until `size` more bytes and `count` more copies fit, or none if that would not be enough."""
         sizes = {ino: copy.local.size for ino, copy in self.table.items()}
         promised = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
-        free = self._directory.room_bytes(self._limits.free_share)
-        short = size + promised - min(self._limits.total_bytes - sum(sizes.values()), free)
+        short = size + promised - min(self._limits.total_bytes - sum(sizes.values()), self._free_bytes)
         excess = len(self.table) + count - self._count_max
         victims = []
         for copy in sorted(self.table.values(), key=lambda one: (one.record.is_warmed, one.used_s)):
@@ -244,10 +249,28 @@ class Copies:
             del self.table[copy.ino]
             self.in_use.pop(copy.ino, None)
             self._reserved.pop(copy.ino, None)
-            with contextlib.suppress(OSError):
-                copy.local.unlink()
+            self._removals.add(removal := self._parts.in_thread(partial(_unlink, copy.local)))
+            removal.add_done_callback(self._removals.discard)
             self._parts.records.set_copy(copy.ino, None)
             copy.close(self._registrar.unregister)
+
+    async def removed(self) -> None:
+        """Wait until the names of the dropped copies are free."""
+        if self._removals:
+            await asyncio.wait(self._removals)
+
+    def _measure(self) -> asyncio.Future[None]:
+        """Update `_free_bytes`. A disk that hangs takes only one thread for this."""
+
+        def measure() -> None:
+            try:
+                self._free_bytes = self._directory.room_bytes(self._limits.free_share)
+            except OSError:
+                self._free_bytes = 0
+
+        if self._measuring is None or self._measuring.done():
+            self._measuring = self._parts.in_thread(measure)
+        return asyncio.shield(self._measuring)
 
     # use
 
@@ -297,8 +320,20 @@ class Copies:
                 self._parts.in_thread(self._tend_directory)
             await asyncio.sleep(_TICK_S)
             ticks += 1
+            if self.table:  # a copy may have to grow
+                self._measure()
             for copy in list(self.in_use.values()):
                 self.tend(copy, writes_back=not ticks % _WRITE_BACK_TICKS)
             if not self._limits.is_plain():
                 for ino in list(self.table):
                     self.evict(ino)
+
+
+def _unlink(local: CopyFile) -> None:
+    with contextlib.suppress(OSError):
+        local.unlink()
+
+
+def _discard(local: CopyFile) -> None:
+    _unlink(local)
+    local.close()

@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import os
 import random
-import re
 import shutil
 import signal
 import subprocess
@@ -26,7 +25,7 @@ import pytest
 from tests.cluster import Cluster
 from tests.integration.data_load import PROGRAMS, some_size
 from tests.integration.unreliable_s3 import FAULTS, UnreliableS3, mismatch
-from tests.waiting import DEADLINE_S, wait_for
+from tests.waiting import DEADLINE_S, wait_for, waits_for_fuse
 
 SOAK_S: Final = float(os.environ.get("KEELFS_SOAK_SECONDS", 20 * 60))
 #: One step of a program can meet several stalls, and each may cost a timeout.
@@ -94,14 +93,6 @@ def hanging(disk: Cluster) -> Iterator[None]:
         yield
     finally:
         disk.mounts["mnt"].tell(signal.SIGCONT)
-
-
-def waits_for_fuse(pid: int) -> bool:
-    for thread in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
-            if re.search("request_wait_answer|fuse_simple_request", (thread / "stack").read_text()):
-                return True
-    return False
 
 
 def blocks_in(directory: Path) -> set[str]:

@@ -8,6 +8,7 @@ import fcntl
 import mmap
 import os
 import random
+import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -24,7 +25,7 @@ from tests.fuse.inode_flags import APPEND, IMMUTABLE, get_flags, set_flags
 from tests.passthrough.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes
 from tests.passthrough.conftest import Model
 from tests.takeover.held import Mortal, mounted
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for, waits_for_fuse
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
@@ -322,6 +323,24 @@ def test_a_cache_on_overlayfs_cannot_be_used_and_the_mount_serves_as_usual(clust
     assert path.read_bytes() == model.data
     cluster.unmount("stacked")
     assert list((home / "cache" / "copies").iterdir()) == []
+
+
+def test_a_cache_disk_that_hangs_does_not_stop_the_mount(cluster, model: Model):
+    """The event loop created the copy. Another mount plays the disk."""
+    disk = cluster.mount("disk", "--attr-cache", "0", "--entry-cache", "0")
+    (disk / "disk").mkdir()
+    top = cluster.mount("stuck", "--passthrough", "1G", "--cache-size", "0", "--cache-dir", disk / "disk")
+    wait_for(lambda: list(disk.glob("disk/copies/*")), "the directory of the copies")
+    with ThreadPoolExecutor(1) as thread:
+        cluster.mounts["disk"].tell(signal.SIGSTOP)
+        try:
+            assert thread.submit((top / model.here.name).read_bytes).result(DEADLINE_S) == model.data
+            wait_for(lambda: waits_for_fuse(cluster.mounts["stuck"].pid), "a call to the disk")
+            thread.submit((top / "made-meanwhile").mkdir).result(DEADLINE_S)
+        finally:
+            cluster.mounts["disk"].tell(signal.SIGCONT)
+    cluster.unmount("stuck")
+    cluster.unmount("disk")
 
 
 @pytest.mark.soak

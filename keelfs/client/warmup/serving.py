@@ -53,6 +53,7 @@ class _Requests:
         copies = self._files.copies
         if copies is not None and action is Action.EVICT:
             copies.evict(ino)
+            await copies.removed()
         if action is Action.FINISH:
             if copies is not None:
                 await copies.warm(ino)
