@@ -119,9 +119,10 @@ async def test_a_late_request_is_sent_again_and_the_first_answer_counts() -> Non
 
 
 @simulated
-async def test_a_request_without_peers_is_never_late() -> None:
+async def test_a_request_without_peers_is_late_after_ten_seconds() -> None:
     store = await Store().warmed()
     assert await store.ask(9, 0.1, size=16 * MIB) == (9, 9)
+    assert await store.ask(NEVER, 0.1, size=16 * MIB) == (0.1, 10.1)
 
 
 @simulated

@@ -12,7 +12,6 @@ count while the store answers other requests: behind a limit of bandwidth, it ca
 from __future__ import annotations
 
 import asyncio
-import math
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
@@ -30,6 +29,8 @@ T = TypeVar("T")
 #: A request is late after this many times the 90th percentile of its peers, but not before _LATE_MIN_S.
 _LATE_FACTOR: Final = 4
 _LATE_MIN_S: Final = 0.25
+#: Without enough peers, as in a new process. Nothing else ends an answer that trickles.
+_LATE_ALONE_S: Final = 10.0
 _PEERS: Final = 64
 _PEERS_MIN: Final = 8
 #: Each request earns this part of a hedged one. One that wins its race gets most of its cost back.
@@ -50,10 +51,10 @@ class Hedging:
         self._saved = _SAVED_MAX
 
     def late_s(self, size: int) -> float:
-        """Infinite if too few requests of about `size` bytes have been answered."""
+        """For a request of about `size` bytes."""
         peers = self._durations_s[_size_class(size)]
         if len(peers) < _PEERS_MIN:
-            return math.inf
+            return _LATE_ALONE_S
         return max(_LATE_MIN_S, _LATE_FACTOR * sorted(peers)[len(peers) * 9 // 10 - 1])
 
     def answered(self, size: int, duration_s: float) -> None:
