@@ -55,7 +55,7 @@ class Bucket:
                 return Answer(HTTPStatus.PRECONDITION_FAILED, b"<Error><Code>PreconditionFailed</Code></Error>")
             self._objects[key] = body
             self._puts += 1
-            return Answer()
+            return Answer(HTTPStatus.OK, b"", f'ETag: "{self._puts}"\r\n')
         if method == "DELETE":
             self._objects.pop(key, None)
             return Answer(HTTPStatus.NO_CONTENT)

@@ -99,7 +99,7 @@ class FakeStore(ThreadingHTTPServer):
             self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
 
     def answer(self, call: Call) -> None:
-        """Without an ETag, like the simplest servers."""
+        """A download has no ETag, as from the simplest servers."""
         status, body, lines = self._bucket.answer(call.command, call.path, {"range": call.headers.get("Range", "")}, call.body)
         call.reply(status, body, dict(re.findall(r"(.+): (.+)\r\n", lines)))
 

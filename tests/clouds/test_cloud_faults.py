@@ -19,7 +19,9 @@ from pathlib import Path
 import pytest
 
 from keelfs.objects.cloud import faults, http
+from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.connection import Connection
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.foreign.bucket import ForeignBucket
@@ -52,8 +54,8 @@ def test_bytes_go_through_obstore_and_are_not_copied(store: CloudStore, fake: Fa
         (404, "BlobNotFound", ObjectMissing, False),
         (404, "NoSuchBucket", ObjectStoreError, False),
         (404, "ContainerNotFound", ObjectStoreError, False),
-        (403, "AccessDenied", ObjectDenied, False),
-        (403, "SomethingNew", ObjectDenied, False),
+        (403, "AccessDenied", ObjectDenied, True),
+        (403, "SomethingNew", ObjectDenied, True),
         (400, "ExpiredToken", KeysRefused, True),
         (403, "RequestTimeTooSkewed", ObjectStoreError, True),
         (503, "SlowDown", ObjectStoreError, True),
@@ -90,6 +92,56 @@ def test_every_call_survives_a_few_faults(store: CloudStore, fake: FakeStore, fa
     assert failure(partial(store.get, "x")).transient
     with pytest.raises(ObjectStoreError):
         store.get("x")
+
+
+@pytest.mark.parametrize(
+    ("status", "page"),
+    [
+        (200, b"<html>Please sign in</html>\n"),
+        (200, b"<Error><Code>InternalError</Code></Error>"),
+        (302, b""),
+        (403, b"<html>Forbidden</html>"),
+        (404, b"404 page not found"),
+        (404, b""),
+    ],
+)
+def test_a_proxys_answer_is_not_taken_for_the_stores(store: CloudStore, fake: FakeStore, status: int, page: bytes) -> None:
+    """Its 200 acknowledged a block that was never stored, and the others gave EIO at once."""
+    url, headers = store.signer().url, store.bucket.put_headers(1)
+    fake.fault = lambda call: call.reply(status, page)
+    with closing(UrlClient()) as client:
+        for call in (
+            partial(store.put, "y", [b"y"]),
+            partial(store.get, "x"),
+            partial(store.get, "x", -4),
+            partial(store.delete, ["x"]),
+            partial(client.put, url("PUT", "y", headers, time.time()), "y", [b"y"], headers),
+            partial(client.get, url("GET", "x", {}, time.time()), "x"),
+        ):
+            assert failure(call).transient
+
+
+def test_a_store_without_etags_gets_each_upload_once(store: CloudStore, fake: FakeStore) -> None:
+    fake.fault = lambda call: call.reply(200)
+    for key in "abc":
+        store.put(key, [b"data"])
+    assert [seen[1:3] for seen in fake.seen] == [("a", True), ("a", False), ("b", False), ("c", False)]
+
+
+def test_only_the_first_seconds_of_denials_are_transient(store: CloudStore, fake: FakeStore) -> None:
+    def is_transient(at_s: float) -> bool:
+        times_s.append(at_s)
+        return failure(read).transient
+
+    times_s = [0.0]
+    with closing(Connection(store.bucket, clock=lambda: times_s[-1])) as connection:
+        read = partial(connection.send, Request("GET", "x"), "read x")
+        read()
+        fake.fault = lambda call: call.refuse(403, "AccessDenied")
+        with pytest.raises(ObjectDenied) as of_a_command:
+            read()
+        assert not of_a_command.value.transient
+        assert [is_transient(at_s) for at_s in (0, 9, 11, 60, 110, 200)] == [True, True, False, False, False, True]
 
 
 def test_silence_ends_a_request(fake: FakeStore, store: CloudStore, monkeypatch: pytest.MonkeyPatch) -> None:

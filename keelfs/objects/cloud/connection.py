@@ -2,6 +2,7 @@
 
 - Credentials: they are searched again when one of their files changes, and when the store refuses them. If the store has
   accepted this process before, a refusal of its keys is transient: new keys often arrive after the old ones have ended.
+- Permissions: a changed policy reaches a store's servers one by one. So the first seconds of denials are transient, too.
 - The region: a store that names another one is asked there.
 - The time: if the store's clock differs from ours, requests are signed with the store's.
 """
@@ -28,7 +29,15 @@ from keelfs.objects.cloud.gcs import GcsAccount
 from keelfs.objects.cloud.http import ANSWER_BYTES_MAX, Answer, Http
 from keelfs.objects.cloud.s3 import S3Account
 from keelfs.objects.cloud.signing import Signer, query_of
-from keelfs.objects.object_store import KEYS_VARIABLE, Keys, KeysRefused, NoCredentials, ObjectDenied, ObjectStoreError
+from keelfs.objects.object_store import (
+    KEYS_VARIABLE,
+    Keys,
+    KeysRefused,
+    NoCredentials,
+    ObjectDenied,
+    ObjectStoreError,
+    caller_retries,
+)
 
 T = TypeVar("T")
 
@@ -40,6 +49,9 @@ _ACCOUNTS: Final[Mapping[str, Callable[[Bucket, Mapping[str, str], str], Account
 #: The files of the credentials are looked at, and refused credentials are searched again, at most this often.
 _LOOK_S: Final = 2.0
 _SKEW_S: Final = 60.0
+#: Denials are transient for this long, and again after a pause without any.
+_DENIED_S: Final = 10.0
+_DENIED_PAUSE_S: Final = 60.0
 _CORRECTIONS: Final = 3  # of one request: its region, its time and its credentials
 _KEYS_BYTES_MAX: Final = 64 << 10
 _REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
@@ -67,6 +79,7 @@ class Connection:
         self._last: tuple[Account, Secret] | None = None
         self._stamps: object = None
         self._looked_s = self._searched_s = -math.inf
+        self._first_denied_s = self._last_denied_s = -math.inf
         self._ahead_s = 0.0
 
     def account(self) -> Account:
@@ -110,6 +123,7 @@ class Connection:
             ahead_s, (account, secret) = self._ahead_s, self.login()
             url, headers = account.authorize(request, account.base + target, secret, time.time() + ahead_s)
             answer = self._http.send(request.method, url, doing, headers, request.body, most)
+            faults.require_store(answer, request.method, doing, is_for_object=bool(request.key))
             self._has_answered = True
             self._note_time(answer)
             if answer.status < 300 or answer.status == 404:
@@ -120,11 +134,23 @@ class Connection:
         if answer.status < 300 or answer.status in expected:
             return answer
         error = faults.refusal(answer, doing, missing, is_secret="sas_token" in secret)
-        error.transient |= self.was_accepted and isinstance(error, KeysRefused)
+        error.transient |= self.was_accepted and isinstance(error, ObjectDenied) and self._may_pass(error)
         raise error
 
     def close(self) -> None:
         self._http.close()
+
+    def _may_pass(self, error: ObjectDenied) -> bool:
+        """Commands do not wait for a permission: many try what they may do, and the others have a user to tell."""
+        if isinstance(error, KeysRefused):
+            return True
+        if not caller_retries.get():
+            return False
+        now_s = self._clock()
+        if now_s - self._last_denied_s > _DENIED_PAUSE_S:
+            self._first_denied_s = now_s
+        self._last_denied_s = now_s
+        return now_s - self._first_denied_s < _DENIED_S
 
     def _present_account(self) -> Account:
         if self._account is None:

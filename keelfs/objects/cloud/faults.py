@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects.cloud.http import Answer, Unreachable
 from keelfs.objects.object_store import (
@@ -39,6 +40,8 @@ _ADVICE: Final = {_SKEWED: "set this machine's clock right", "407": "the proxy w
 _NEEDS_TLS: Final = "the server expects TLS; write https://"  # MinIO and nginx say so, in words of their own
 _CODE: Final = re.compile(rb"<Code>([\w.]{1,64})</Code>")
 _MESSAGE: Final = re.compile(rb"<Message>([ -;=-~]{1,200})")
+_PAGE: Final = re.compile(rb"\s*<.*>\s*", re.DOTALL)
+_PAGE_BYTES_MAX: Final = 1 << 20
 
 _RETRY: Final = RetryPolicy(0.2, 4.0, jitter=0.25, deadline_s=45.0)
 _RETRIES: Final = 6  # about ten seconds
@@ -49,6 +52,24 @@ def code_of(answer: Answer) -> str:
     """The store's name for the error, or else the status."""
     found = _CODE.search(answer.body)
     return found[1].decode() if found else answer.headers.get("x-ms-error-code", "")[:64] or str(answer.status)
+
+
+def is_page(body: Buffer) -> bool:
+    """Whether this looks like HTML or XML. No block does, because its object ends with a binary footer."""
+    return len(body) <= _PAGE_BYTES_MAX and _PAGE.fullmatch(body) is not None and 0 not in body[-16:]
+
+
+def require_store(answer: Answer, method: str, doing: str, *, is_for_object: bool) -> None:
+    """Raises Unreachable if a proxy has answered in the store's place. Its 200 would lose a write, and its 404 would deny an
+    object that exists. A store names its errors, except to HEAD."""
+    if answer.status == 200 and is_for_object and "etag" not in answer.headers:
+        is_foreign = is_page(answer.body) if method == "GET" else method != "POST" and bool(answer.body)
+    else:
+        is_likely = answer.status in (302, 404, 407) or (answer.status == 403 and bool(answer.body))
+        is_foreign = is_likely and method != "HEAD" and code_of(answer).isdecimal()
+    if is_foreign:
+        why = f"the answer ({code_of(answer)}) is not that of a working store; check the endpoint, and any proxy before it"
+        raise Unreachable(f"cannot {doing}: {why}", transient=True)
 
 
 def refusal(answer: Answer, doing: str, key: str | None, *, is_secret: bool = False) -> ObjectStoreError:

@@ -41,7 +41,7 @@ quiet_library("urllib3", keep_errors=True)  # it logs URLs
 
 
 class Unreachable(ObjectStoreError):
-    """There is no connection to the server: its name is unknown, nothing listens, or its certificate is not trusted."""
+    """There is no connection to the server: its name is unknown, nothing listens, it is not trusted, or a proxy answers."""
 
 
 class Answer(NamedTuple):

@@ -80,24 +80,22 @@ class Native:
             start, end = answer.range
             if end - start > http.ANSWER_BYTES_MAX or len(data := memoryview(answer.bytes())) != end - start:
                 raise ValueError("the answer has a wrong length")
+            if not answer.meta["e_tag"] and faults.is_page(data):
+                raise ValueError("the answer may be that of a proxy")
             return Got(data[:length], answer.meta, answer.attributes)
 
         return self._attempt("get", call) if _is_kept(key) else None
 
-    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object], *, needs_etag: bool) -> bool:
-        """`settings`: those of obstore that choose a checksum. `needs_etag`: a success without one is not the store's. obstore
-        follows a 303 with a GET, so it may be a proxy's login page."""
+    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> bool:
+        """`settings`: those of obstore that choose a checksum. A success without an ETag fails: obstore hides the rest of the
+        answer, which may be a proxy's login page."""
         bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
         # For Azure, obstore signs only the headers that it has made itself.
         storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
         attributes = {"Storage-Class": storage_class} if storage_class else None
 
         def call(client: Any) -> bool:
-            try:
-                client.put(key, joined(parts), use_multipart=False, attributes=attributes)
-            except obstore.exceptions.GenericError as error:
-                if needs_etag or "MissingEtag" not in str(error):
-                    raise
+            client.put(key, joined(parts), use_multipart=False, attributes=attributes)
             return True
 
         return _is_kept(key) and bool(self._attempt("put", call, settings, headers))

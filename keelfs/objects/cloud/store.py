@@ -57,7 +57,7 @@ class CloudStore:
     def put(self, key: str, parts: Iterable[Buffer]) -> None:
         body, name = list(parts), self.bucket.prefix + key
         checksum = self._connection.retried(self._checksum) if self._connection.was_accepted else None
-        if checksum is None or not self._native.put(name, body, checksum, needs_etag=self._has_etags):
+        if checksum is None or not self._has_etags or not self._native.put(name, body, checksum):
             request = Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
             self._has_etags = "etag" in self._connection.ask(request, f"write {key}").headers
 

@@ -56,6 +56,7 @@ class UrlClient:
     ) -> Answer:
         def attempt() -> Answer:
             answer = self._http.send(method, url, doing, headers, body, object_bytes_max(BLOCK_BYTES_MAX))
+            faults.require_store(answer, method, doing, is_for_object=True)
             self._has_answered = True
             if answer.status >= 300 and answer.status != expected:
                 raise faults.refusal(answer, doing, key, is_secret=True)
