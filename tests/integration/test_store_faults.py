@@ -111,6 +111,7 @@ def test_a_damaged_block_in_the_disk_cache_is_healed_from_the_store(moto: int, h
     data = noise(3 * BLOCK + 500_000)
     with closing(Bucket(moto)) as store, volume_on(store, home) as cluster:
         (cluster.mountpoint / "f").write_bytes(data)
+        cluster.keelfs("warmup", cluster.mountpoint / "f")
         cluster.unmount("mnt")
         cached = sorted(path for path in (home / "mnt.cache").rglob("*_*") if path.is_file())
         assert len(cached) == 4
