@@ -151,7 +151,7 @@ async def test_small_reads_need_no_thread_while_the_file_is_open(scene: Scene, m
 
 async def test_few_files_stay_open_and_not_for_long(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """An open file keeps its space on the disk when it is evicted."""
-    monkeypatch.setattr("keelfs.client.group.files._OPEN_BYTES_MAX", 2 * BLOCK)
+    monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_BYTES_MAX", 2 * BLOCK)
     owner, reader = await scene.group(1, 0)
     refs = [scene.stored(9000) for _ in range(4)]
     for _ in ("from the store", "from the disk"):
@@ -160,7 +160,7 @@ async def test_few_files_stay_open_and_not_for_long(scene: Scene, monkeypatch: p
     assert len(open_holdings(scene.home)) == 2
     await reader.evict(refs[0], PLACE)
     await until(lambda: len(open_holdings(scene.home)) == 1)
-    monkeypatch.setattr("keelfs.client.group.files._OPEN_S", 0.01)
+    monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_S", 0.01)
     owner.holdings.files._timer.cancel()  # noqa: SLF001
     owner.holdings.files._close_aged()  # noqa: SLF001
     await until(lambda: not open_holdings(scene.home))

@@ -45,7 +45,7 @@ async def test_after_an_outage_no_stored_block_is_sent_again(failures: int) -> N
     file.write(0, DATA, False)
     await until(lambda: len(threads.jobs) == 20)
     for _ in range(15):
-        threads.run()
+        threads.step()
     store.fail_puts = [ObjectStoreError("away", transient=True)] * failures
     if failures > 30:
         with pytest.raises(FsError):
@@ -63,7 +63,7 @@ async def test_a_dead_mount_leaves_the_start_of_a_file_that_was_never_synced() -
     clock.advance(SETTINGS.flush_after_s + 1)
     await until(lambda: len(threads.jobs) == 12)
     while threads.jobs:
-        threads.run()
+        threads.step()
     await until(lambda: service.commits)
     file.write(12 * BLOCK, DATA[12 * BLOCK :], False)
     await until(lambda: len(threads.jobs) == 8)

@@ -6,6 +6,7 @@ A reader never waits for a write to the cache. If the disks are slower than the 
 from __future__ import annotations
 
 import asyncio
+import resource
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -15,14 +16,18 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.clock import Clock
 from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.open_files import CacheFile, OpenCacheFiles
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.tier import Fetch, Found, Span, Tier
-from keelfs.objects.block import BlockCorrupt
+from keelfs.objects import block
+from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
 from keelfs.objects.codec import Segments
 
 #: A cache group answers a random read about as fast as a thread finds that the disk lacks the block. So that is remembered.
 _ABSENT_S: Final = 10.0
 _ABSENT_MAX: Final = 1 << 16
+#: The event loop reads and verifies at most so many bytes itself.
+_SHORT_BYTES: Final = 4 * SEGMENT_BYTES
 
 
 class DiskTier:
@@ -47,7 +52,24 @@ class DiskTier:
         self._writing: dict[BlockRef, asyncio.Future[bool | None]] = {}
         self._writing_bytes = 0
         self._absent_until_s: BoundedMap[BlockRef, float] = BoundedMap(_ABSENT_MAX)
+        self._open = OpenCacheFiles(settings.block_bytes, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
         self.hits = self.misses = 0
+
+    def read_now(self, ref: BlockRef, start: int, length: int) -> memoryview | None:
+        """Verified bytes, if they are few, their file is open, and the page cache has them."""
+        file = self._open.get(ref)
+        if file is None or (trailer := file.trailer) is None or length > _SHORT_BYTES:
+            return None
+        first, count = Span(start, start + length).segments
+        try:
+            payload = block.verify(trailer, first, count, file.read_now(*block.segment_range(trailer, first, count)))
+        except OSError:
+            return None
+        except BlockCorrupt:  # `read` removes the file
+            self._open.forget(ref)
+            return None
+        self.hits += 1
+        return payload[start - first * SEGMENT_BYTES :][:length]
 
     async def read(self, fetch: Fetch) -> Found:
         ref = fetch.ref
@@ -55,7 +77,7 @@ class DiskTier:
             await asyncio.wait([self._writing[ref]])
         if fetch.is_whole or self._absent_until_s.get(ref, 0.0) <= self._clock.time():
             key = self._objects.key(*ref)
-            found = await self._cache.run(key, partial(self._load, key, fetch.span, _from_pieces(fetch)))
+            found = await self._cache.run(key, partial(self._load, key, ref, fetch.span, _from_pieces(fetch)))
             if found is not None:
                 self.hits += 1
                 return found
@@ -68,7 +90,8 @@ class DiskTier:
         elif fetch.is_warming:
             return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, is_read=False)))
         elif self._has_room:
-            self._write(ref, found.start, found.stored)
+            # The kernel caches a stream's data once already. But if the disk falls behind, its page cache takes the burst.
+            self._write(ref, found.start, found.stored, direct=fetch.for_stream and self._writing_bytes < self._room // 2)
         return found
 
     def written(self, ref: BlockRef, data: Buffer) -> None:
@@ -81,12 +104,27 @@ class DiskTier:
         if self._writing:
             await asyncio.wait(self._writing.values())
 
+    async def close(self) -> None:
+        await self.settle()
+        self._open.close()
+
     @property
     def _has_room(self) -> bool:
-        return self._writing_bytes < self._memory.limit_bytes // 4
+        return self._writing_bytes < self._room
+
+    @property
+    def _room(self) -> int:
+        return self._memory.limit_bytes // 4
 
     def _write(
-        self, ref: BlockRef, start: int, stored: Buffer | Segments, *, displaces: bool = True, is_read: bool = True
+        self,
+        ref: BlockRef,
+        start: int,
+        stored: Buffer | Segments,
+        *,
+        displaces: bool = True,
+        is_read: bool = True,
+        direct: bool = False,
     ) -> asyncio.Future[bool | None]:
         key = self._objects.key(*ref)
         if isinstance(stored, Segments):
@@ -95,7 +133,9 @@ class DiskTier:
             writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces, self._objects.block(key)))
         else:
             size = len(stored)
-            writing = self._cache.run(key, lambda disk: disk.put(key, (stored,), displaces=displaces, is_read=is_read))
+            writing = self._cache.run(
+                key, lambda disk: disk.put(key, (stored,), displaces=displaces, is_read=is_read, direct=direct)
+            )
 
         def ended(_: object) -> None:
             self._writing_bytes -= size
@@ -112,15 +152,15 @@ class DiskTier:
 
     # in the disk's threads
 
-    def _load(self, key: str, span: Span, parts: tuple[Span, ...], disk: CacheDisk) -> Found | None:
+    def _load(self, key: str, ref: BlockRef, span: Span, parts: tuple[Span, ...], disk: CacheDisk) -> Found | None:
         block_id = self._objects.block(key)
         try:
             if span != (0, block_id.size):
-                if (segments := self._codec.read_range(partial(disk.read, key), block_id, *span.segments)) is not None:
-                    return Found(span.start, segments.payload, is_on_disk=True)
+                if (found := self._load_range(key, ref, span, disk)) is not None:
+                    return found
             elif (data := disk.read(key)) is not None:
                 return Found(0, self._codec.decode(data, block_id), is_on_disk=True)
-        except BlockCorrupt:
+        except (BlockCorrupt, OSError):
             disk.drop(key)
         for part in parts:
             try:
@@ -130,6 +170,17 @@ class DiskTier:
             except BlockCorrupt:
                 continue  # most likely a hole: these segments were never fetched
         return None
+
+    def _load_range(self, key: str, ref: BlockRef, span: Span, disk: CacheDisk) -> Found | None:
+        if (opened := disk.open(key)) is None:
+            return None
+        file, segments = CacheFile(*opened), None
+        try:
+            segments = self._codec.read_range(file.read, self._objects.block(key), *span.segments)
+        finally:
+            stays_open = segments is not None and span.end - span.start <= _SHORT_BYTES
+            self._open.leave(ref, file._replace(trailer=segments and segments.trailer), stays_open=stays_open)
+        return segments and Found(span.start, segments.payload, is_on_disk=True)
 
 
 def _from_pieces(fetch: Fetch) -> tuple[Span, ...]:

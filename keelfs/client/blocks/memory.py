@@ -36,7 +36,8 @@ class Run:
 
 class BlockMemory:
     """Keeps two kinds of runs. Those that a stream has not read yet are worth more, because they are certain to be needed. The
-    others take at most a third of the limit. Within each kind, the least recently used run is dropped first."""
+    others take at most a third of the limit. What streams have passed takes a sixteenth: it is rarely read again, and memory
+    that is reused at once is faster. Within each kind, the least recently used run is dropped first."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
@@ -44,6 +45,8 @@ class BlockMemory:
         self._ahead: OrderedDict[Run, None] = OrderedDict()
         self._others: OrderedDict[Run, None] = OrderedDict()
         self._others_bytes = 0
+        self._passed: OrderedDict[Run, None] = OrderedDict()  # those of the others that a stream has read
+        self._passed_bytes = 0
         self._reserved = 0
         self.used = 0
 
@@ -63,6 +66,8 @@ class BlockMemory:
             else:
                 del self._ahead[run]
                 self._add_other(run)
+                self._passed[run] = None
+                self._passed_bytes += len(run.data)
                 self._make_room()
         elif run in self._others:
             self._others.move_to_end(run)
@@ -97,6 +102,8 @@ class BlockMemory:
 
     def _make_room(self) -> None:
         limit = self.limit_bytes
+        while self._passed_bytes > limit // 16 and len(self._passed) > 1:
+            self._drop(next(iter(self._passed)))
         while self._others_bytes > limit // 3 and len(self._others) > 1:
             self._drop(next(iter(self._others)))
         while self.used + self._reserved > limit and len(self._ahead) + len(self._others) > 1:
@@ -114,6 +121,9 @@ class BlockMemory:
         if run in self._others:
             del self._others[run]
             self._others_bytes -= len(run.data)
+            if run in self._passed:
+                del self._passed[run]
+                self._passed_bytes -= len(run.data)
         else:
             del self._ahead[run]
         self._runs[run.ref].remove(run)

@@ -60,5 +60,5 @@ class DataSettings:
 
     @property
     def window_bytes_max(self) -> int:
-        """The most to fetch ahead of one stream. More would only wait for a turn, before the reads of other programs."""
+        """The most to fetch ahead of all streams together. More would only wait for a turn, before other programs' reads."""
         return self.requests_max * self.block_bytes * 3 // 4

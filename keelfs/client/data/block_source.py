@@ -17,6 +17,7 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.blocks.disk_tier import DiskTier
 from keelfs.client.blocks.memory import BlockMemory, BlockRef, Run
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_tier import NoUrl
@@ -48,16 +49,22 @@ class _Running:
 
 
 class BlockSource:
-    """See the module docstring. `has_disk`: `tier` includes a disk cache. `background` owns tasks until `close`."""
+    """`disk`: `tier`, if that is the disk cache. `background` owns tasks until `close`."""
 
     def __init__(
-        self, tier: Tier, settings: DataSettings, memory: BlockMemory, waits: Waits | None = None, *, has_disk: bool = False
+        self,
+        tier: Tier,
+        settings: DataSettings,
+        memory: BlockMemory,
+        waits: Waits | None = None,
+        *,
+        disk: DiskTier | None = None,
     ) -> None:
         self._tier = tier
         self._objects = settings.objects
         self._memory = memory
         self._waits = waits or Waits()
-        self._has_disk = has_disk
+        self._disk = disk
         self._running: dict[BlockRef, list[_Running]] = {}
         self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_RANGED_BLOCKS_MAX)
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
@@ -66,11 +73,11 @@ class BlockSource:
         self.memory_hits = self.memory_misses = 0
 
     def read_now(self, ref: BlockRef, start: int, length: int) -> memoryview | None:
-        """`length` bytes at `start` of a block, or None if they are not in one piece in memory."""
+        """`length` bytes at `start` of a block, or None if that would have to wait."""
         run = self._memory.find(ref, start)
         if run is None or run.end < start + length:
             self.memory_misses += 1
-            return None
+            return None if self._disk is None else self._disk.read_now(ref, start, length)
         self.memory_hits += 1
         return self._memory.take(run, start, start + length)
 
@@ -200,7 +207,7 @@ class BlockSource:
         ref, times = fetch.ref, self._ranged.pop(fetch.ref, 0) + 1
         if times < _RANGED_MAX:
             self._ranged.put(ref, times)
-        elif self._has_disk and not any(one.fetch.is_whole for one in self._running.get(ref, ())):
+        elif self._disk is not None and not any(one.fetch.is_whole for one in self._running.get(ref, ())):
             self._start(Fetch(ref, Span(0, ref.size), fetch.place))
 
     def _translated(self, ref: BlockRef, error: ObjectStoreError | BlockCorrupt) -> Exception:

@@ -107,7 +107,7 @@ class ReadAhead:
         # Two units must fit: the one that is being read, and the next.
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
         window = max(2 * stream.window if waits else stream.window, unit)
-        window = min(window, max(share - unit, unit), max(self._window_max, unit))
+        window = min(window, max(share - unit, unit), max(self._window_max // len(self._active_s), 2 * unit))
         # The stream gives memory back only as it reads on.
         claim = min(max(window + unit, stream.claim - (stream.next - stream.planned_at)), stop - offset)
         self._claimed += claim - stream.claim

@@ -70,7 +70,7 @@ class Transfers:
 
             tier = GroupTier(group, tier)
         self._disk = None if cache is None else DiskTier(cache, tier, settings, memory, clock, missed)
-        self.source = BlockSource(self._disk or tier, settings, memory, self.fetches, has_disk=cache is not None)
+        self.source = BlockSource(self._disk or tier, settings, memory, self.fetches, disk=self._disk)
         self.uploader, self.pack_uploader = (
             Uploader(store, settings, requests(name, at_once, up), memory, urls, self.uploads, self._stored)
             # Other mounts may wait for the packs of small files, so these must not queue behind large files.
@@ -80,16 +80,16 @@ class Transfers:
         # Compaction has its own turns and memory, so that it does not disturb readers and writers.
         own_memory = BlockMemory(6 * settings.block_bytes)
         tier = StoreTier(store, settings, requests("compact", 1, down), urls)
-        tier = tier if cache is None else DiskTier(cache, tier, settings, own_memory, clock)
-        self.compaction_source = BlockSource(tier, settings, own_memory)
+        self._compaction_disk = None if cache is None else DiskTier(cache, tier, settings, own_memory, clock)
+        self.compaction_source = BlockSource(self._compaction_disk or tier, settings, own_memory)
         self.compaction_uploader = Uploader(store, settings, requests("compact", 1, up), own_memory, urls)
 
     async def close(self) -> None:
         await self.uploader.settle()
         await self.source.close()
         await self.compaction_source.close()
-        if self._disk is not None:
-            await self._disk.settle()
+        for disk in filter(None, (self._disk, self._compaction_disk)):
+            await disk.close()
         for requests in self._requests:
             requests.workers.close()
 
