@@ -62,6 +62,14 @@ def test_unread_data_of_ended_streams_leaves_room_for_other_reads() -> None:
     assert kept(memory) == list(range(1, 33))
 
 
+def test_what_streams_have_passed_takes_a_sixteenth() -> None:
+    memory = BlockMemory(3200)
+    add(memory, 0, ahead=False)
+    for number in range(1, 9):
+        memory.take(add(memory, number, ahead=True), 0, 100)
+    assert kept(memory) == [0, 7, 8]
+
+
 def test_requests_that_hang_leave_a_quarter_to_cached_reads() -> None:
     memory = BlockMemory(1200)
     memory.reserve(10_000)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
+import fcntl
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,11 +15,13 @@ from local_slices import INO, LocalSlices
 from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
+from keelfs.client.blocks.disk.files import write_direct
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.codec import Codec
 from keelfs.objects.compression import Compression
+from keelfs.objects.local_dir import write_all
 from keelfs.protos import meta_pb2 as pb
 from tests.contracts.memory_store import MemoryStore
 
@@ -96,3 +101,34 @@ async def test_a_block_that_came_in_pieces_is_not_fetched_again_whole(disk: Disk
     for quarter in range(4):
         assert await disk.fetches(quarter * BLOCK // 4 + 1, BLOCK // 4 - 1)
     assert not await disk.fetches(0, BLOCK)
+
+
+@every_codec
+async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_verified(
+    disk: Disk, codec: Codec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "RWF_NOWAIT", 0)  # some file systems refuse it
+    await disk.write(CONTENT[:BLOCK], codec)
+    assert await disk.fetches(0, BLOCK)
+    path = StoreDataPath(disk.store, disk.service, disk.settings, cache=disk.cache)
+    file = path.file(disk.service.attr())
+    await result_of(file.read(900_000, 10))
+    assert file.read(SEGMENT_BYTES - 5, 4096) == [CONTENT[SEGMENT_BYTES - 5 :][:4096]]
+    with next(disk.directory.rglob("*_0_*")).open("r+b") as cached:
+        cached.write(b"damage")
+    assert b"".join(await file.read(1, 10)) == CONTENT[1:11]
+    await path.close()
+
+
+@pytest.mark.parametrize("has_direct_io", [True, False])
+def test_a_direct_write_stores_all_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_direct_io: bool) -> None:
+    def refuse(fd: int, command: int, flags: int) -> None:
+        if flags & os.O_DIRECT:
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    if not has_direct_io:
+        monkeypatch.setattr(fcntl, "fcntl", refuse)
+    data = memoryview(CONTENT)[3:-1000]
+    with (tmp_path / "file").open("wb", buffering=0) as file:
+        write_all(file.fileno(), write_direct(file.fileno(), data))
+    assert (tmp_path / "file").read_bytes() == data

@@ -22,6 +22,14 @@ SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
 DATA = memoryview(os.urandom(20 * BLOCK))
 
 
+async def encoded(threads: ManualThreads, count: int) -> None:
+    """Encode so many blocks. Their uploads are the next jobs."""
+    await until(lambda: len(threads.jobs) == count)
+    for _ in range(count):
+        threads.step()
+    await until(lambda: len(threads.jobs) == count)
+
+
 async def test_the_blocks_of_several_writers_are_uploaded_at_once() -> None:
     barrier = threading.Barrier(16, timeout=DEADLINE_S)
 
@@ -43,9 +51,10 @@ async def test_after_an_outage_no_stored_block_is_sent_again(failures: int) -> N
     data = StoreDataPath(store, service, SETTINGS, clock=ManualClock(), threads=threads)
     file = data.file(service.attr())
     file.write(0, DATA, False)
-    await until(lambda: len(threads.jobs) == 20)
+    await encoded(threads, 20)
     for _ in range(15):
         threads.step()
+    assert store.puts == 15
     store.fail_puts = [ObjectStoreError("away", transient=True)] * failures
     if failures > 30:
         with pytest.raises(FsError):
@@ -61,13 +70,13 @@ async def test_a_dead_mount_leaves_the_start_of_a_file_that_was_never_synced() -
     file = StoreDataPath(store, service, SETTINGS, clock=clock, threads=threads).file(service.attr())
     file.write(0, DATA[: 12 * BLOCK], False)
     clock.advance(SETTINGS.flush_after_s + 1)
-    await until(lambda: len(threads.jobs) == 12)
+    await encoded(threads, 12)
     while threads.jobs:
         threads.step()
     await until(lambda: service.commits)
     file.write(12 * BLOCK, DATA[12 * BLOCK :], False)
-    await until(lambda: len(threads.jobs) == 8)
-    threads.run(7)  # the last block overtakes the others, and the mount dies
+    await encoded(threads, 8)
+    threads.step(7)  # the last block overtakes the others, and the mount dies
     threads = ManualThreads()
     again = StoreDataPath(store, service, SETTINGS, clock=ManualClock(), threads=threads).file(service.attr())
     assert again.size == 12 * BLOCK
