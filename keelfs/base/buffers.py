@@ -44,12 +44,6 @@ def allocate_bytes(size: int) -> io.BytesIO:
     return io.BytesIO(_new_bytes(None, size))
 
 
-def allocate_aligned(size: int, alignment: int) -> memoryview:
-    """Like `allocate`, at an address that is a multiple of `alignment`."""
-    view = allocate(size + alignment)
-    return view[-_address(view) % alignment :][:size]
-
-
 def copy(target: memoryview, source: memoryview) -> None:
     """Like `target[:] = source`, for views of bytes that nobody releases meanwhile."""
     size = len(source)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import errno
-import fcntl
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,13 +13,11 @@ from local_slices import INO, LocalSlices
 from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
-from keelfs.client.blocks.disk.files import write_direct
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.codec import Codec
 from keelfs.objects.compression import Compression
-from keelfs.objects.local_dir import write_all
 from keelfs.protos import meta_pb2 as pb
 from tests.contracts.memory_store import MemoryStore
 
@@ -118,17 +114,3 @@ async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_veri
         cached.write(b"damage")
     assert b"".join(await file.read(1, 10)) == CONTENT[1:11]
     await path.close()
-
-
-@pytest.mark.parametrize("has_direct_io", [True, False])
-def test_a_direct_write_stores_all_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_direct_io: bool) -> None:
-    def refuse(fd: int, command: int, flags: int) -> None:
-        if flags & os.O_DIRECT:
-            raise OSError(errno.EINVAL, "Invalid argument")
-
-    if not has_direct_io:
-        monkeypatch.setattr(fcntl, "fcntl", refuse)
-    data = memoryview(CONTENT)[3:-1000]
-    with (tmp_path / "file").open("wb", buffering=0) as file:
-        write_all(file.fileno(), write_direct(file.fileno(), data))
-    assert (tmp_path / "file").read_bytes() == data

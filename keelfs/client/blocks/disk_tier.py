@@ -90,8 +90,7 @@ class DiskTier:
         elif fetch.is_warming:
             return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, is_read=False)))
         elif self._has_room:
-            # The kernel caches a stream's data once already. But if the disk falls behind, its page cache takes the burst.
-            self._write(ref, found.start, found.stored, direct=fetch.for_stream and self._writing_bytes < self._room // 2)
+            self._write(ref, found.start, found.stored)
         return found
 
     def written(self, ref: BlockRef, data: Buffer) -> None:
@@ -110,21 +109,10 @@ class DiskTier:
 
     @property
     def _has_room(self) -> bool:
-        return self._writing_bytes < self._room
-
-    @property
-    def _room(self) -> int:
-        return self._memory.limit_bytes // 4
+        return self._writing_bytes < self._memory.limit_bytes // 4
 
     def _write(
-        self,
-        ref: BlockRef,
-        start: int,
-        stored: Buffer | Segments,
-        *,
-        displaces: bool = True,
-        is_read: bool = True,
-        direct: bool = False,
+        self, ref: BlockRef, start: int, stored: Buffer | Segments, *, displaces: bool = True, is_read: bool = True
     ) -> asyncio.Future[bool | None]:
         key = self._objects.key(*ref)
         if isinstance(stored, Segments):
@@ -133,9 +121,7 @@ class DiskTier:
             writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces, self._objects.block(key)))
         else:
             size = len(stored)
-            writing = self._cache.run(
-                key, lambda disk: disk.put(key, (stored,), displaces=displaces, is_read=is_read, direct=direct)
-            )
+            writing = self._cache.run(key, lambda disk: disk.put(key, (stored,), displaces=displaces, is_read=is_read))
 
         def ended(_: object) -> None:
             self._writing_bytes -= size

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.buffers import Buffer, joined
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
@@ -136,11 +136,9 @@ class CacheDisk:
 
     # writing
 
-    def put(
-        self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True, direct: bool = False
-    ) -> bool:
+    def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
         """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
-        nothing. `is_read` is False for a warm-up, whose block no program has read yet. `direct`: bypass the page cache."""
+        nothing. `is_read` is False for a warm-up, whose block no program has read yet."""
         demand = Demand.WRITTEN if not displaces else Demand.READ if is_read else Demand.PREFETCHED
         path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
@@ -150,7 +148,7 @@ class CacheDisk:
                     if use is None:
                         return False
                     try:
-                        grown = self._write(path, parts, size, use, direct)
+                        grown = self._write(path, parts, size, use)
                         grown -= files.unlink(path + PIECES)
                     finally:
                         self.usage.add((path, grown - taken))
@@ -202,13 +200,13 @@ class CacheDisk:
     def _changing(self, key: str) -> contextlib.AbstractContextManager[None]:
         return self.health.holding(self._locks[hash(key) % _LOCKS])
 
-    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: Use, direct: bool) -> int:
+    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: Use) -> int:
         """Returns by how much the directory has grown."""
         temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
         fd = self._create(temporary)
         try:
             os.ftruncate(fd, size)  # for a sweep that counts it now
-            write_all(fd, files.write_direct(fd, joined(parts)) if direct else parts)
+            write_all(fd, parts)
             _record(fd, use)
             replaced = files.cost_at(path)
             os.rename(temporary, path)

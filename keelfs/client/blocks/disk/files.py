@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import os
 import random
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from typing import Final, NamedTuple
-
-from keelfs.base import buffers
-from keelfs.base.buffers import Buffer
 
 PIECES: Final = ".pieces"
 TEMPORARY: Final = ".tmp-"
@@ -20,7 +15,6 @@ TEMPORARY: Final = ".tmp-"
 OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 PAGE_BYTES: Final = 4096
 _ABANDONED_NS: Final = 600 * 10**9
-_DIRECT_BYTES_MIN: Final = 1 << 20
 _DEPTH_MAX: Final = 8
 _OPEN_DIRECTORIES: Final = 16
 _WAITING_MAX: Final = 4096
@@ -57,23 +51,6 @@ def unlink(path: str) -> int:
     except (FileNotFoundError, NotADirectoryError):
         return 0
     return cost(path, info)
-
-
-def write_direct(fd: int, data: Buffer) -> tuple[Buffer]:
-    """Write the whole pages of `data` past the page cache, which saves a third of a cold read's CPU time. Returns what is left
-    to write: all of it if it is short, or if the file system has no direct I/O."""
-    view, size, written = memoryview(data), len(data) - len(data) % PAGE_BYTES, 0
-    if size >= _DIRECT_BYTES_MIN:
-        aligned = buffers.allocate_aligned(size, PAGE_BYTES)
-        buffers.copy(aligned, view[:size])
-        try:
-            fcntl.fcntl(fd, fcntl.F_SETFL, os.O_DIRECT)
-            written = os.write(fd, aligned)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-        fcntl.fcntl(fd, fcntl.F_SETFL, 0)
-    return (view[written:],)
 
 
 class Count(NamedTuple):
