@@ -118,7 +118,7 @@ class Transfers:
         }
 
     def _room_to_read_ahead(self) -> int:
-        """A quarter stays for streams that begin, for random reads, and for the writes to the disk cache."""
+        """The rest is for streams that begin, random reads, writes to the disk cache, and the buffers of connections."""
         taken = self.budget.used + (self._group.memory.used if self._group else 0)
         return max(self._memory.limit_bytes - taken, 0) * 3 // 4
 

@@ -21,7 +21,7 @@ from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
-from keelfs.objects.block import BlockId, Proof, prove
+from keelfs.objects.block import SEGMENT_BYTES, BlockId, Proof, prove
 from keelfs.objects.durations import Waits
 from keelfs.objects.layout import object_key, object_keys
 from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectStore, ObjectStoreError, ObjectStoreFull, UrlNeeded
@@ -112,7 +112,10 @@ class Uploader:
             nonlocal encoded
             if encoded is None:
                 await held.enter_async_context(self._encoded_turns)
-                encoded = await self._requests.workers.run(self._encode, ref, payload, room)
+                if len(payload) < SEGMENT_BYTES and not self._settings.codec.is_encrypted:  # only a thread may read a new key
+                    encoded = self._encode(ref, payload, room)  # faster than the way to a thread
+                else:
+                    encoded = await self._requests.workers.run(self._encode, ref, payload, room)
                 if room is None or memoryview(encoded.data).obj is not room.obj:
                     self._memory.reserve(len(encoded.data))
                     held.callback(self._memory.reserve, -len(encoded.data))
