@@ -53,7 +53,7 @@ def test_tls_to_a_server_without_it(fake: FakeStore, connect: Connect, monkeypat
         ("", 400, b"Client sent an HTTP request to an HTTPS server.", "write https://", ExitCode.FAILURE),
         ("", 407, b"", "check HTTP_PROXY", ExitCode.FAILURE),
         ("", 403, b"<Code>SignatureDoesNotMatch</Code>", "Check that the credentials .AWS_ACCESS_KEY_ID", ExitCode.DENIED),
-        ("&kms_key=gone", 404, b"", "accepts the URL's sse and kms_key", ExitCode.FAILURE),
+        ("&kms_key=gone", 404, b"<Code>kms:KeyNotFound</Code>", "accepts the URL's sse and kms_key", ExitCode.FAILURE),
     ],
 )
 def test_format_gives_advice(fake: FakeStore, options: str, status: int, body: bytes, advice: str, exit_code: int) -> None:

@@ -38,7 +38,7 @@ _TRANSIENT: Final = DAMAGED | frozenset(
 )
 _ADVICE: Final = {_SKEWED: "set this machine's clock right", "407": "the proxy wants a login; check HTTP_PROXY and NO_PROXY"}
 _NEEDS_TLS: Final = "the server expects TLS; write https://"  # MinIO and nginx say so, in words of their own
-_CODE: Final = re.compile(rb"<Code>([\w.]{1,64})</Code>")
+_CODE: Final = re.compile(rb"<Code>([\w.:]{1,64})</Code>")
 _MESSAGE: Final = re.compile(rb"<Message>([ -;=-~]{1,200})")
 _PAGE: Final = re.compile(rb"\s*<.*>\s*", re.DOTALL)
 _PAGE_BYTES_MAX: Final = 1 << 20
@@ -68,7 +68,8 @@ def require_store(answer: Answer, method: str, doing: str, *, is_for_object: boo
         is_likely = answer.status in (302, 404, 407) or (answer.status == 403 and bool(answer.body))
         is_foreign = is_likely and method != "HEAD" and code_of(answer).isdecimal()
     if is_foreign:
-        why = f"the answer ({code_of(answer)}) is not that of a working store; check the endpoint, and any proxy before it"
+        advice = _ADVICE.get(code_of(answer), "check the endpoint, and any proxy before it")
+        why = f"the answer ({code_of(answer)}) is not that of a working store; {advice}"
         raise Unreachable(f"cannot {doing}: {why}", transient=True)
 
 
