@@ -97,6 +97,9 @@ class Disk:
                 if attempt == _TRIES - 1:
                     raise
                 time.sleep(_PAUSE_S)
+        # A copy of the mount in another namespace would keep the old file system alive. Removing the mountpoint ends it.
+        self.place.rmdir()
+        self.place.mkdir()
         _run("e2fsck", "-p", self._image, fine=(0, 1))
         self._mount()
 

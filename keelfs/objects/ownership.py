@@ -96,15 +96,24 @@ def write(store: ObjectStore, prefix: str, owner: Owner) -> None:
 
 def require(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
     """Raises NotOwner if the objects belong to another volume, and ObjectStoreError if the record cannot be read."""
-    owner = read(store, prefix)
+    owner = _confirmed(store, prefix, owner_id)
     if owner is not None and not owner.has_id(owner_id):
         raise NotOwner(prefix, owner)
 
 
 def owners(store: ObjectStore, prefixes: list[str], owner_id: OwnerId) -> list[StoreOwner | None]:
     """The records that exist below the prefixes; None for each that names `owner_id`. Raises ObjectStoreError."""
-    found = filter(None, (read(store, prefix) for prefix in prefixes))
+    found = filter(None, (_confirmed(store, prefix, owner_id) for prefix in prefixes))
     return [None if one.has_id(owner_id) else _as_message(one) for one in found]
+
+
+def _confirmed(store: ObjectStore, prefix: str, owner_id: OwnerId) -> Owner | None:
+    """Like `read`. The record has no checksum, and one damaged answer must not stop all writes. So a foreign owner counts only
+    if a second read finds the same."""
+    owner = read(store, prefix)
+    if owner is not None and not owner.has_id(owner_id) and read(store, prefix) != owner:
+        raise ObjectStoreError(f"two reads of {record_key(prefix)} in {store.url} differ; try again", transient=True)
+    return owner
 
 
 def _as_message(owner: Owner) -> StoreOwner:

@@ -10,6 +10,7 @@ from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
+from tests.contracts.memory_store import MemoryStore
 
 OWNER = Owner("c1", "u1", "docs", "127.0.0.1:1", "here", 5)
 
@@ -46,3 +47,14 @@ def test_an_unreadable_record_prevents_all_deletions(store: ObjectStore, raw: by
     store.put(ownership.record_key("docs"), [raw])
     with pytest.raises(ObjectStoreError, match="the owner of the objects is unknown"):
         ownership.deletable_above(store, "docs", OwnerId("c1", "u1"))
+
+
+def test_one_damaged_answer_does_not_make_the_volume_foreign(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It made a mount refuse writes with EROFS."""
+    store, owner_id = MemoryStore(), ownership.OwnerId("cluster", "uuid")
+    ownership.write(store, "v", ownership.Owner(*owner_id))
+    record = bytes(store.get(ownership.record_key("v")))
+    answers = [record, record.replace(b"uuid", b"uuie")]
+    monkeypatch.setattr(store, "get", lambda *_: answers.pop())
+    with pytest.raises(ObjectStoreError, match="differ"):
+        ownership.owners(store, ["v"], owner_id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -38,6 +39,14 @@ def test_a_power_loss_takes_what_was_not_synced(drive: Disk) -> None:
     assert (drive.place / "synced").read_bytes() == b"x" * 5000
     assert not (drive.place / "forgotten").exists() or not (drive.place / "forgotten").read_bytes().strip(b"\0")
     assert not drive.read_only
+
+
+def test_a_disk_comes_back_although_another_namespace_has_copied_its_mount(drive: Disk) -> None:
+    holder = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; cat"]
+    with subprocess.Popen(holder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        drive.prepare_witnesses()
+        assert drive.lose_power()
 
 
 def test_a_power_loss_after_a_failure_finds_its_own_witnesses(drive: Disk) -> None:
