@@ -1,6 +1,6 @@
 """The disk cache as a tier. It verifies what it reads, removes damaged files, and keeps what the further tiers deliver.
 
-A reader never waits for a write to the cache. If the disks are slower than the store, some blocks are not cached.
+A fetch waits only for an earlier write of its own block. If the disks are slower than the store, some are not cached.
 """
 
 from __future__ import annotations
