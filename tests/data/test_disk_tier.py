@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from local_slices import INO, LocalSlices
@@ -13,6 +15,7 @@ from local_slices import INO, LocalSlices
 from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
+from keelfs.client.blocks.disk import files
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
@@ -114,3 +117,22 @@ async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_veri
         cached.write(b"damage")
     assert b"".join(await file.read(1, 10)) == CONTENT[1:11]
     await path.close()
+
+
+@pytest.mark.parametrize("accepted", [0, 1, 9], ids=["refused", "refused halfway", "accepted"])
+def test_a_direct_write_is_complete_wherever_the_file_system_refuses_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accepted: int
+) -> None:
+    data, write, sizes = os.urandom(2 * files.DIRECT_BYTES + 5000), os.write, []
+
+    def refusing(fd: int, part: memoryview) -> int:
+        if len(sizes) == accepted:
+            raise OSError(errno.EINVAL, "not aligned")
+        sizes.append(len(part))
+        return write(fd, part)
+
+    with (tmp_path / "file").open("wb") as file, monkeypatch.context() as patch:
+        patch.setattr(files, "os", SimpleNamespace(write=refusing, O_DIRECT=0))
+        files.write_direct(file.fileno(), data, int)
+    assert (tmp_path / "file").read_bytes() == data
+    assert sizes == [files.DIRECT_BYTES, files.DIRECT_BYTES, 4096][:accepted]

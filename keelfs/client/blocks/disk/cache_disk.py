@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.buffers import Buffer
+from keelfs.base.buffers import Buffer, joined
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
@@ -136,9 +136,11 @@ class CacheDisk:
 
     # writing
 
-    def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
+    def put(
+        self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True, is_direct: bool = False
+    ) -> bool:
         """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
-        nothing. `is_read` is False for a warm-up, whose block no program has read yet."""
+        nothing. `is_read` is False for a warm-up, whose block no program has read yet. `is_direct`: bypass the page cache."""
         demand = Demand.WRITTEN if not displaces else Demand.READ if is_read else Demand.PREFETCHED
         path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
@@ -148,7 +150,7 @@ class CacheDisk:
                     if use is None:
                         return False
                     try:
-                        grown = self._write(path, parts, size, use)
+                        grown = self._write(path, parts, size, use, is_direct)
                         grown -= files.unlink(path + PIECES)
                     finally:
                         self.usage.add((path, grown - taken))
@@ -200,13 +202,16 @@ class CacheDisk:
     def _changing(self, key: str) -> contextlib.AbstractContextManager[None]:
         return self.health.holding(self._locks[hash(key) % _LOCKS])
 
-    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: Use) -> int:
+    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: Use, is_direct: bool) -> int:
         """Returns by how much the directory has grown."""
         temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
         fd = self._create(temporary)
         try:
             os.ftruncate(fd, size)  # for a sweep that counts it now
-            write_all(fd, parts)
+            if is_direct and size >= files.DIRECT_BYTES:
+                files.write_direct(fd, joined(parts), self.health.progress)
+            else:
+                write_all(fd, parts)
             _record(fd, use)
             replaced = files.cost_at(path)
             os.rename(temporary, path)
