@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.data import tables
-from bench.data.experiment import CASES, JUICEFS, KEELFS, STREAMS, Experiment, Samples
+from bench.data.experiment import CASES, JUICEFS, KEELFS, LOCKED, SPLIT, STREAMS, Experiment, Samples
 from bench.models.figures import table
 from bench.models.site import Settings, running
 from bench.programs import BenchError, interleaved
@@ -23,7 +23,7 @@ from bench.recording import record
 from jepsen.errors import HarnessError
 from jepsen.network import why_not
 
-PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), "streams")
+PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), SPLIT, "streams")
 _BENCH: Final = Path(__file__).resolve().parents[1]
 
 
@@ -75,10 +75,14 @@ def measure(options: argparse.Namespace) -> tuple[Samples, str]:
                 juicefs, systems[JUICEFS] = experiment.juicefs(f"--buffer-size={options.buffer_mib}")
             for _, name in interleaved(list(systems), options.rounds):
                 experiment.turn(systems[name], cases)
-        if cases := {case for case in CASES if f"lock-{case}" in options.parts}:
-            with experiment.locked() as system:
-                for _ in range(options.rounds):
-                    experiment.turn(system, cases)
+        wanted = {
+            LOCKED: {case for case in CASES if f"lock-{case}" in options.parts},
+            SPLIT: {"cold", "cached"} if SPLIT in options.parts else set(),
+        }
+        if names := [name for name in wanted if wanted[name]]:
+            with experiment.locked(options.buffer_mib) as systems:
+                for _, name in interleaved(names, options.rounds):
+                    experiment.turn(systems[name], wanted[name])
         if "streams" in options.parts:
             experiment.shards()
     return experiment.samples, juicefs

@@ -9,7 +9,7 @@ import shutil
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -22,11 +22,13 @@ from bench.models.figures import number
 from bench.models.juicefs import start_juicefs
 from bench.models.link import STORE
 from bench.models.site import Site
-from bench.programs import BenchError
+from bench.programs import BenchError, run
 
 KEELFS, JUICEFS = "keelfs", "juicefs"
 LOCKED: Final = "lock"  # KeelFS on a store with TLS, with lock_time.c
-CASES: Final = ("write", "cold", "random", "cached", "single")
+SPLIT: Final = "processes"  # the same, with data processes
+PROCESSES: Final = 2
+CASES: Final = ("write", "cold", "uncached", "random", "cached", "single")
 STREAMS: Final = 4
 SHARD_STREAMS: Final = (16, 64)
 _FILE_MIB: Final = 192  # of each stream. Together they are much larger than a mount's buffer.
@@ -42,7 +44,7 @@ Samples = dict[tuple[str, str], list[Sample]]  # by system and case
 @dataclass(frozen=True, slots=True)
 class System:
     name: str
-    mount: Callable[[Path], list[Path]]  # takes the cache directory
+    mount: Callable[..., list[Path]]  # takes the cache directory, and further options
     objects: Path  # MinIO's directory
     lock: LockTime | None = None
 
@@ -56,7 +58,7 @@ class Experiment:
         self.samples: Samples = defaultdict(list)
 
     def keelfs(self, *options: str) -> System:
-        return System(KEELFS, lambda cache: self._site.mount([STORE], *options, cache=cache), self._site.objects)
+        return System(KEELFS, lambda cache, *more: self._site.mount([STORE], *options, *more, cache=cache), self._site.objects)
 
     def juicefs(self, *options: str) -> tuple[str, System]:
         """With its name and version."""
@@ -64,18 +66,23 @@ class Experiment:
         return title, System(JUICEFS, partial(mount, [STORE]), self._site.objects)
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[System]:
-        """A volume on a second MinIO, which has TLS."""
+    def locked(self, buffer_mib: int) -> Iterator[dict[str, System]]:
+        """LOCKED and SPLIT: a volume on a second MinIO, which has TLS. Data processes double the buffer, and take half."""
         site, lock = self._site, LockTime(self._site.fresh("lock"))
 
-        def mount(cache: Path) -> list[Path]:
+        def mount(cache: Path, *options: str) -> list[Path]:
             with patch.dict(os.environ, lock.environment):
-                return site.mount([STORE], volume=LOCKED, cache=cache)
+                return site.mount([STORE], *options, volume=LOCKED, cache=cache)
+
+        def split(cache: Path) -> list[Path]:
+            (root,) = mount(cache, f"--data-processes={PROCESSES}", f"--buffer-size={2 * buffer_mib}MiB")
+            site.await_log(root, "a data process is ready", times=PROCESSES)
+            return [root]
 
         with site.scope(), patch.dict(os.environ, AWS_CA_BUNDLE=os.environ["KEELFS_TLS_CA"]):
             endpoint, objects = site.start_store(9443, tls=True)
             site.format(LOCKED, endpoint=endpoint)
-            yield System(LOCKED, mount, objects, lock)
+            yield {LOCKED: System(LOCKED, mount, objects, lock), SPLIT: System(SPLIT, split, objects, lock)}
 
     def turn(self, system: System, cases: Collection[str]) -> None:
         """Write new files and read them. Each case gets a new mount, so that none finds the data in memory."""
@@ -85,10 +92,14 @@ class Experiment:
                 (root / folder).mkdir()
                 found["write"] = self._run(system, "write", meter, root / folder, is_wanted="write" in cases)
             shutil.rmtree(cache, ignore_errors=True)
+            if "uncached" in cases:
+                with self._mounted(system, cache, "--cache-size=0") as (root, meter):
+                    found["uncached"] = self._run(system, "uncached", meter, root / folder)
             cached = [case for case in ("random", "cached", "single") if case in cases]
             if cached or "cold" in cases:
                 with self._mounted(system, cache) as (root, meter):
-                    found["cold"] = self._run(system, "cold", meter, root / folder, is_wanted="cold" in cases)
+                    cold = self._run(system, "cold", meter, root / folder, is_wanted="cold" in cases)
+                    found["cold"] = replace(cold, kept_mb=int(run(["du", "-s", "-B1", str(cache)]).split()[0]) / 1e6)
                     if cached:
                         self._fill(meter, root / folder)
             found |= {case: self._from_cache(system, case, cache, folder) for case in cached}
@@ -164,9 +175,9 @@ class Experiment:
                 shutil.rmtree(directory, ignore_errors=True)
 
     @contextlib.contextmanager
-    def _mounted(self, system: System, cache: Path) -> Iterator[tuple[Path, Meter]]:
+    def _mounted(self, system: System, cache: Path, *options: str) -> Iterator[tuple[Path, Meter]]:
         with self._site.scope():
-            (root,) = system.mount(cache)
+            (root,) = system.mount(cache, *options)
             # The first transfer loads libraries and makes a connection. That belongs to no case.
             apart = root / self._site.fresh("first").name
             apart.mkdir()

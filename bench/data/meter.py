@@ -34,11 +34,12 @@ class Sample:
     cpu: float
     busiest_thread: float
     main_thread: float
-    lock: float  # 0 if it was not measured
+    lock: float  # of the process that holds its lock longest; 0 if it was not measured
     programs_cpu: float  # of the readers or writers
     moved_mb: float  # by the programs
     store_mb: float  # what the store sent or stored
     memory_mib: float  # the peak above the idle size
+    kept_mb: float = 0.0  # in the disk cache, after a cold read
 
 
 class Meter:
@@ -55,10 +56,10 @@ class Meter:
         """Run jobs that move `size` bytes in all. Work that the mount does after their end counts as its CPU time."""
         run(["sync", "--file-system", str(self._home)])
         processes.reset_peak(self.pid)
-        threads, before = processes.threads_cpu_s(self._pids), self._counters()
+        threads, locks, before = processes.threads_cpu_s(self._pids), self._locks_s(), self._counters()
         spans = jobs.together(work)
         self._settle()
-        cpu_s, lock_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
+        cpu_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
         used = {thread: now - threads.get(thread, 0.0) for thread, now in processes.threads_cpu_s(self._pids).items()}
         gb = size / 1e9
         return Sample(
@@ -66,16 +67,18 @@ class Meter:
             cpu=cpu_s / gb,
             busiest_thread=max(used.values()) / gb,
             main_thread=used[self.pid] / gb,
-            lock=lock_s / gb,
+            lock=max(now - then for now, then in zip(self._locks_s(), locks, strict=True)) / gb,
             programs_cpu=programs_s / gb,
             moved_mb=size / 1e6,
             store_mb=store_bytes / 1e6,
             memory_mib=(processes.peak_bytes(self.pid) - self._idle_bytes) / jobs.MIB,
         )
 
-    def _counters(self) -> tuple[float, float, float, float]:
-        lock_s = self._lock.held_s(self.pid) if self._lock else 0.0
-        return processes.cpu_s(self._pids), lock_s, processes.children_cpu_s(), processes.written_bytes(self._store)
+    def _locks_s(self) -> list[float]:
+        return [self._lock.held_s(pid) if self._lock else 0.0 for pid in self._pids]
+
+    def _counters(self) -> tuple[float, float, float]:
+        return processes.cpu_s(self._pids), processes.children_cpu_s(), processes.written_bytes(self._store)
 
     def _settle(self) -> None:
         for _ in range(round(_SETTLE_S_MAX / _IDLE_S)):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterator
+from itertools import product
 from operator import attrgetter
 from typing import Final
 
-from bench.data.experiment import JUICEFS, KEELFS, LOCKED, SHARD_STREAMS, Samples
+from bench.data.experiment import JUICEFS, KEELFS, LOCKED, PROCESSES, SHARD_STREAMS, SPLIT, Samples
 from bench.data.meter import Sample
 from bench.models.figures import Figure, number
 from bench.models.jobs import PAGE_BYTES
@@ -15,12 +16,16 @@ from bench.models.jobs import PAGE_BYTES
 CORES: Final = 64
 LINK_GBIT: Final = 100
 _TITLES: Final = {"write": "write", "cold": "cold read", "cached": "read from the disk cache"}
+_SUFFIXES: Final = {LOCKED: "", SPLIT: f" with {PROCESSES} data processes"}
 #: What, the unit, the case, how a sample gives it, and the goal for the ratio to JuiceFS.
 _COMPARED: Final[tuple[tuple[str, str, str, Callable[[Sample], float], float | None], ...]] = (
     ("write", "MB/s", "write", attrgetter("mb_per_s"), 1.0),
     ("write, CPU of the mount", "s/GB", "write", attrgetter("cpu"), 1.0),
     ("cold read", "MB/s", "cold", attrgetter("mb_per_s"), 1.1),
     ("cold read, CPU of the mount", "s/GB", "cold", attrgetter("cpu"), 0.8),
+    ("cold read, kept in the disk cache", "MB", "cold", attrgetter("kept_mb"), None),
+    ("cold read without a disk cache", "MB/s", "uncached", attrgetter("mb_per_s"), None),
+    ("cold read without a disk cache, CPU of the mount", "s/GB", "uncached", attrgetter("cpu"), None),
     ("read from the disk cache", "MB/s", "cached", attrgetter("mb_per_s"), None),
     ("read from the disk cache, CPU of the mount", "s/GB", "cached", attrgetter("cpu"), None),
     ("read from the disk cache, one stream", "MB/s", "single", attrgetter("mb_per_s"), 1.0),
@@ -43,18 +48,24 @@ def figures(samples: Samples, juicefs: str, buffer_mib: int) -> Iterator[Figure]
             statistics.median(map(value, found)) if (found := samples.get((system, case))) else None
             for system in (KEELFS, JUICEFS)
         )
-        if ours is not None:
+        if ours:
             yield Figure(what, unit, ours, theirs, juicefs, None if theirs is None else goal)
-    for case, most in LOCK_GOALS.items():
-        if found := samples.get((LOCKED, case)):
-            yield Figure(f"{_TITLES[case]}, under the interpreter lock", "s/GB", _median(found, "lock"), goal=most)
+    for system, suffix in _SUFFIXES.items():
+        for case, most in LOCK_GOALS.items():
+            if found := samples.get((system, case)):
+                yield Figure(f"{_TITLES[case]}{suffix}, under the interpreter lock", "s/GB", _median(found, "lock"), goal=most)
+    for case in ("cold", "cached"):
+        if (found := samples.get((SPLIT, case))) and (alone := samples.get((LOCKED, case))):
+            what = f"{_TITLES[case]}{_SUFFIXES[SPLIT]}, CPU of all"
+            yield Figure(what, "s/GB", _median(found, "cpu"), _median(alone, "cpu"), "one process")
     if found := samples.get((KEELFS, "cached")):
         yield Figure(f"{_TITLES['cached']}, the busiest thread", "s/GB", _median(found, "busiest_thread"), goal=_THREAD_GOAL)
         yield Figure(f"{_TITLES['cached']}, the event loop's thread", "s/GB", _median(found, "main_thread"))
     for count in SHARD_STREAMS:
         for one in samples.get((KEELFS, f"streams{count}"), ()):
             yield Figure(f"the store sent, for {count} streams", "MB", one.store_mb, one.moved_mb, "read", _FETCHED_GOAL)
-    peaks = [(one.memory_mib, case) for (system, case), found in samples.items() if system != JUICEFS for one in found]
+    in_one = {key: found for key, found in samples.items() if key[0] in (KEELFS, LOCKED)}
+    peaks = [(one.memory_mib, case) for (_, case), found in in_one.items() for one in found]
     if peaks:
         peak_mib, case = max(peaks)
         yield Figure(f"the mount's peak memory above its idle size (`{case}`)", "MiB", peak_mib, buffer_mib, "its buffer", 1)
@@ -63,8 +74,8 @@ def figures(samples: Samples, juicefs: str, buffer_mib: int) -> Iterator[Figure]
 def projection(samples: Samples) -> str:
     """A table of what each resource would allow, from the rounds with TLS. Empty without those."""
     rows = []
-    for case, title in _TITLES.items():
-        if found := samples.get((LOCKED, case)):
+    for (case, title), (system, suffix) in product(_TITLES.items(), _SUFFIXES.items()):
+        if found := samples.get((system, case)):
             limits = {
                 "the lock": 1 / _median(found, "lock"),
                 "the event loop": 1 / _median(found, "main_thread"),
@@ -73,7 +84,7 @@ def projection(samples: Samples) -> str:
             }
             least = min(limits, key=limits.__getitem__)
             cells = " | ".join("-" if limit == float("inf") else number(limit) for limit in limits.values())
-            rows.append(f"| {title} | {cells} | **{number(limits[least])}**, limited by {least} |")
+            rows.append(f"| {title}{suffix} | {cells} | **{number(limits[least])}**, limited by {least} |")
     head = f"| GB/s | the lock | the event loop | {CORES} cores | a link of {LINK_GBIT} Gbit/s | projected |"
     label = f"**A projection, not a measurement:** one mount on a node with {CORES} cores like these, with TLS."
     return "\n".join([label, "", head, "|---" * 6 + "|", *rows]) if rows else ""

@@ -24,8 +24,8 @@ def start_juicefs(site: Site, *more: str) -> tuple[str, Callable[..., list[Path]
     run([*site.lab.prefix(STORE), setup.juicefs, "format", *store, meta, "bench"])
     quiet = ["--no-usage-report", "--no-syslog", *(["--backup-meta", "0"] if setup.trash_days else [])]
 
-    def mount(hosts: Sequence[str], cache: Path | None = None) -> list[Path]:
-        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01", *more]
+    def mount(hosts: Sequence[str], cache: Path | None = None, *last: str) -> list[Path]:
+        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01", *more, *last]
         places = site.mount_with(hosts, lambda own: [setup.juicefs, "mount", *options, "--cache-dir", str(own), meta], cache)
         for pid in with_descendants(site.pids("mounts")[-1]):  # as root, it raises its own priority
             for thread in Path(f"/proc/{pid}/task").iterdir():
