@@ -29,7 +29,7 @@ CREDENTIALS: Final = "credentials"
 SETTINGS: Final = frozenset(
     (
         *("cache_dir", "cache_size", "cache_free", "buffer_size", "attr_cache", "entry_cache"),
-        *("store_timeout", "upload_limit", "download_limit"),
+        *("store_timeout", "upload_limit", "download_limit", "data_processes"),
         *("consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),

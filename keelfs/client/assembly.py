@@ -24,7 +24,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
-from keelfs.client.blocks.settings import DataSettings, StoreLimits
+from keelfs.client.blocks.settings import MIB, DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
@@ -58,6 +58,7 @@ from keelfs.objects.volume_settings import Durability, VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
+    from keelfs.client.data.processes.tier import DataProcesses
     from keelfs.client.group.cache_group import CacheGroup
 
 #: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
@@ -72,6 +73,7 @@ class ClientConfig:
     cache: CacheSettings
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
+    data_processes: int = 0  # they share half of the buffer
     store: StoreLimits = field(default_factory=StoreLimits)
     prefetch: bool = True  # warmup/learning.py
     consistency: str = "session"
@@ -245,6 +247,7 @@ async def _data_path(
     is_proven: bool,
     write_log: Callable[[int], WriteLog] | None,
 ) -> StoreDataPath:
+    check_processes(config, meta.settings.block_bytes)
     try:
         settings = DataSettings(
             volume=meta.settings.objects(config.url.volume).prefix,
@@ -252,7 +255,7 @@ async def _data_path(
             uuid=meta.settings.uuid,
             block_bytes=meta.settings.block_bytes,
             inline_bytes=meta.settings.inline_bytes,
-            buffer_bytes=config.buffer_bytes,
+            buffer_bytes=config.buffer_bytes // 2 if config.data_processes else config.buffer_bytes,
             store=config.store,
             codec=codec,
         )
@@ -268,11 +271,45 @@ async def _data_path(
         urls=store.urls,
         log=write_log,
         group=group,
+        processes=_start_processes(config, meta, settings, stack),
         now_ns=meta.time.now_ns,
     )
     if isinstance(meta.router, Router):
         meta.router.journal.use(Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings))
     return data
+
+
+def check_processes(config: ClientConfig, block_bytes: int) -> None:
+    """Refuse options with which data processes cannot work."""
+    if not config.data_processes:
+        return
+    least_mib = -(-config.data_processes * 8 * block_bytes // MIB)  # four blocks for each, and as much for the mount
+    if config.group is not None:
+        why = "does not work with --cache-group; remove one of them"
+    elif config.store.download_bytes_per_s:
+        why = "does not work with --download-limit; remove one of them"
+    elif config.buffer_bytes < least_mib * MIB:
+        why = f"{config.data_processes} needs a --buffer-size of at least {least_mib}MiB"
+    else:
+        return
+    raise ClientError(f"--data-processes {why}", exit_code=ExitCode.USAGE)
+
+
+def _start_processes(
+    config: ClientConfig, meta: MetaClient, settings: DataSettings, stack: contextlib.AsyncExitStack
+) -> DataProcesses | None:
+    if not (count := config.data_processes):
+        return None
+    from keelfs.client.data.processes.tier import DataProcesses  # here: most mounts need none of its imports
+
+    cache = config.cache, cache_identity(meta.settings, meta.attachment.volume_id)
+    processes = DataProcesses(
+        count, settings.buffer_bytes // count, settings, cache if config.has_cache(meta.settings) else None
+    )
+    stack.push_async_callback(processes.close)
+    meta.events.attached.subscribe(lambda attachment: processes.follow(attachment.settings))
+    processes.follow(meta.settings)
+    return processes
 
 
 async def _join_group(

@@ -40,18 +40,18 @@ class Codec:
 
     def is_plain(self, block_id: BlockId) -> bool:
         """Whether a block needs no key."""
-        return self._key(block_id) is None
+        return self.key_of(block_id) is None
 
     def encode(self, payload: Buffer, block_id: BlockId, room: memoryview | None = None) -> memoryview:
         """The object. `room`: see block.encode."""
-        key = self._key(block_id)
+        key = self.key_of(block_id)
         if key is None and self.is_encrypted:
             raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")
         return block.encode(payload, block_id, self.compression or Compression.NONE, key, room)
 
     def decode(self, data: Buffer, block_id: BlockId) -> memoryview:
         """The verified payload of a whole object. It may be a view of `data`."""
-        return block.decode(data, block_id, self._key(block_id))
+        return block.decode(data, block_id, self.key_of(block_id))
 
     def holds(self, data: Buffer, block_id: BlockId, payload: Buffer) -> bool:
         """Whether a whole object is intact and has this payload."""
@@ -68,7 +68,7 @@ class Codec:
         return -length, length
 
     def parse_trailer(self, tail: Buffer, block_id: BlockId) -> Trailer:
-        return block.parse_trailer(tail, block_id, self._key(block_id))
+        return block.parse_trailer(tail, block_id, self.key_of(block_id))
 
     def read_range(
         self,
@@ -111,5 +111,6 @@ class Codec:
         except FsError:
             return await asyncio.to_thread(self.inline, stored)
 
-    def _key(self, block_id: BlockId) -> bytes | None:
+    def key_of(self, block_id: BlockId) -> bytes | None:
+        """The data key of a block; None if it is plain."""
         return None if self.data_key is None else self.data_key(block_id)

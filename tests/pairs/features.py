@@ -295,7 +295,7 @@ def holes(place: Place) -> Check:
 
 
 def large_blocks(place: Place) -> Check:
-    """Large writes fill a block in the buffer from which it is uploaded. Streams read it through memory and the cache."""
+    """Large writes fill a block in the buffer from which it is uploaded. Streams read it through every tier."""
     data = bytearray(os.urandom(1 << 20) * 5)
     with (place.here / "large").open("wb", buffering=0) as file:
         file.write(data)
@@ -303,7 +303,7 @@ def large_blocks(place: Place) -> Check:
         os.pwrite(file.fileno(), data[-200_000:-1000], len(data) - 200_000)
 
     def check(place: Place) -> None:
-        for top in (place.there, place.stage.cached / place.name):
+        for top in (place.there, place.stage.cached / place.name, place.stage.with_processes / place.name):
             assert (top / "large").read_bytes() == data
 
     return check

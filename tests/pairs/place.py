@@ -18,6 +18,7 @@ from tests.cluster import Cluster
 from tests.gateway.site import Gateway, Keys
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
 from tests.transfer.lake import Lake
+from tests.waiting import wait_for
 
 #: More than the metadata keeps inline, and no multiple of a page.
 FIRST_CONTENTS: Final = bytes(range(251)) * 80
@@ -58,6 +59,13 @@ class Stage:
         """The top on a third mount, which has a cache on two disks. A file:// store gets one only in a group."""
         disks = f"{self.cluster.home}/three.cache:{self.cluster.home}/three.second"
         return self.cluster.mount("three", "--cache-group", "alone", "--cache-dir", disks) / self.directory
+
+    @functools.cached_property
+    def with_processes(self) -> Path:
+        """The top on a mount with a data process."""
+        top = self.cluster.mount("split", "--data-processes", 1) / self.directory
+        wait_for(lambda: "a data process is ready" in (self.cluster.home / "split.log").read_text(), "the data process")
+        return top
 
     @functools.cached_property
     def through_pyfuse3(self) -> Path:

@@ -55,6 +55,9 @@ class ReadOptions:
     heading: ClassVar[str] = "Memory and consistency"
 
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = ""
+    data_processes: Annotated[
+        int, typer.Option(metavar="N", min=0, max=64, help="More processes that fetch blocks, for reads above 3 GB/s.")
+    ] = 0
     no_prefetch: Annotated[
         bool, typer.Option("--no-prefetch", help="Do not load whole models and directories of samples ahead of their readers.")
     ] = False
@@ -164,6 +167,7 @@ def mount(
             cache=cache.cache(),
             group=cache.group(),
             buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),
+            data_processes=reads.data_processes,
             store=defaults.store_limits(),
             prefetch=not reads.no_prefetch,
             passthrough_bytes=parse_size(reads.passthrough or defaults.passthrough),

@@ -33,6 +33,7 @@ from keelfs.objects.slices import NewSlice
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.block_cache import BlockCache
+    from keelfs.client.data.processes.tier import DataProcesses
     from keelfs.client.group.cache_group import CacheGroup
 
 _TICK_S: Final = 1.0
@@ -51,7 +52,7 @@ class ReadObserver(Protocol):
 
 
 class StoreDataPath:
-    """data_api.DataPath on an object store. The caller closes the store and the cache, after `close`."""
+    """data_api.DataPath on an object store. The caller closes the store, the cache and the processes, after `close`."""
 
     def __init__(
         self,
@@ -66,6 +67,7 @@ class StoreDataPath:
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
         group: CacheGroup | None = None,
+        processes: DataProcesses | None = None,
     ) -> None:
         """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode."""
         self.on_commit: Callable[[Attr, bool], None] | None = None
@@ -78,7 +80,15 @@ class StoreDataPath:
         self._now_ns = now_ns
         self._cache = cache
         self.transfers = Transfers(
-            store, settings, self._clock, self._missed, cache=cache, group=group, urls=urls, workers=threads
+            store,
+            settings,
+            self._clock,
+            self._missed,
+            cache=cache,
+            group=group,
+            urls=urls,
+            workers=threads,
+            processes=processes,
         )
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(
