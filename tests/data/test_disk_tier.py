@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from local_slices import INO, LocalSlices
@@ -16,6 +17,8 @@ from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.disk import files
+from keelfs.client.blocks.disk.health import ERROR, Health
+from keelfs.client.blocks.open_files import CacheFile
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
@@ -73,6 +76,16 @@ async def test_the_disk_cache_serves_and_repairs(disk: Disk, offset: int, size: 
     assert [await disk.fetches(offset, size) for _ in range(2)] == [True, False]
     disk.damage()
     assert [await disk.fetches(offset, size) for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize(("code", "scores"), [(errno.EIO, [ERROR]), (errno.ENOMEM, [])], ids=["EIO", "ENOMEM"])
+async def test_a_failed_read_of_a_range_counts_as_an_error_and_not_as_damage(disk: Disk, code: int, scores: list[int]) -> None:
+    await disk.write(CONTENT)
+    assert await disk.fetches(0, len(CONTENT))
+    with mock.patch.object(CacheFile, "read", side_effect=OSError(code, "failed")), mock.patch.object(Health, "blame") as blame:
+        assert await disk.fetches(80_000, 100)
+    assert [call.args[0] for call in blame.call_args_list] == scores
+    assert await disk.fetches(0, BLOCK) == (code == errno.EIO)  # only then is the file removed
 
 
 async def test_of_written_data_only_short_blocks_are_cached(disk: Disk) -> None:

@@ -150,8 +150,10 @@ class DiskTier:
                     return found
             elif (data := disk.read(key)) is not None:
                 return Found(0, self._codec.decode(data, block_id), is_on_disk=True)
-        except (BlockCorrupt, OSError):
+        except BlockCorrupt:
             disk.drop(key)
+        except OSError as error:
+            disk.read_failed(key, error)
         for part in parts:
             try:
                 if (segments := self._codec.read_range(partial(disk.read_pieces, key), block_id, *part.segments)) is None:

@@ -79,8 +79,10 @@ class HeldFiles:
         parts = None
         try:
             parts = parts_for(request, file.read)
-        except (BlockCorrupt, OSError):
+        except BlockCorrupt:
             disk.drop(name)
+        except OSError as error:
+            disk.read_failed(name, error)
         finally:
             self._open.leave(request.ref, file, stays_open=parts is not None and request.is_short)
         return parts

@@ -94,9 +94,7 @@ class CacheDisk:
         except FileNotFoundError:
             return None
         except OSError as error:
-            self._failed(error)
-            if error.errno == errno.EIO:
-                self.remove(key)
+            self.read_failed(key, error)
             return None
 
     def read_pieces(self, key: str, offset: int, length: int) -> bytes | None:
@@ -116,6 +114,12 @@ class CacheDisk:
             return None
         self._was_read(fd, info)
         return fd, info.st_size
+
+    def read_failed(self, key: str, error: OSError) -> None:
+        """Report that a file could not be read, such as one from `open`. A file on a bad sector is removed."""
+        self._failed(error)
+        if error.errno == errno.EIO:
+            self.remove(key)
 
     def holds(self, key: str, *, renew: bool = False) -> bool:
         """Whether the whole object is cached. `renew`: a user has asked for it. Then it counts as reused, and if it is absent,
