@@ -409,9 +409,8 @@ class KernelDriver:
         except OSError as failure:
             if route.undo is not None:
                 route.undo(self._port, ino, value)
-            if failure.errno == errno.ENOENT or failure.errno in _GONE:
-                return  # the request was withdrawn, or the mount is gone
-            raise
+            if not _is_withdrawn(failure):
+                raise
 
     def _refuse(self, unique: int, route: Route, pid: int, error: Exception) -> None:
         if isinstance(error, FsError):
@@ -545,11 +544,16 @@ def request_name(opcode: Opcode) -> str:
     return _SAME_AS.get(opcode, opcode).name.lower()
 
 
+def _is_withdrawn(failure: OSError) -> bool:
+    """Whether an answer failed because the kernel has withdrawn the request, or the whole mount is gone."""
+    return failure.errno == errno.ENOENT or failure.errno in _GONE
+
+
 def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
     try:
         os.writev(fd, pieces)
     except OSError as failure:
-        if failure.errno != errno.ENOENT and failure.errno not in _GONE:  # the request was withdrawn, or the mount is gone
+        if not _is_withdrawn(failure):
             raise
 
 

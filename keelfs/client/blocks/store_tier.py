@@ -19,10 +19,10 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.tier import Fetch, Found, Span
-from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
+from keelfs.client.blocks.url_source import UrlSource, renewing_urls
 from keelfs.objects.block import BlockCorrupt, Trailer
 from keelfs.objects.codec import Segments
-from keelfs.objects.object_store import InPlaceReads, ObjectDenied, ObjectStore, SecondCopies, UrlNeeded
+from keelfs.objects.object_store import InPlaceReads, ObjectDenied, ObjectStore, SecondCopies
 
 #: Damaged data is read this many times. If a network damages one answer in twenty, one read in 64 million still fails.
 READS_MAX: Final = 6
@@ -67,12 +67,7 @@ class StoreTier:
         return await self._requests.retried(partial(self._attempt, fetch, span, self._gets[1]))
 
     async def _attempt(self, fetch: Fetch, span: Span, get: _Get) -> Found:
-        for _ in range(RENEWALS_MAX - 1):
-            try:
-                return await self._request(fetch, span, get)
-            except UrlNeeded:
-                continue
-        return await self._request(fetch, span, get)
+        return await renewing_urls(partial(self._request, fetch, span, get))
 
     async def _request(self, fetch: Fetch, span: Span, get: _Get) -> Found:
         ref, urls = fetch.ref, self._urls

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
+from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
 from keelfs.objects.volume_settings import DataAccess
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import READ_BYTES_MAX, REQUESTS_MAX, URL_LIFE_S
@@ -24,8 +24,10 @@ from keelfs.protos.url_limits import READ_BYTES_MAX, REQUESTS_MAX, URL_LIFE_S
 if TYPE_CHECKING:
     from keelfs.client.session.meta_client import MetaClient
 
+T = TypeVar("T")
+
 #: A read or upload fails when it has needed new URLs this many times in a row.
-RENEWALS_MAX: Final = 4
+_RENEWALS_MAX: Final = 4
 _USED_S: Final = 0.8 * URL_LIFE_S
 _KNOWN_MAX: Final = 8192
 _OUTDATED: Final = (errno.ESTALE, errno.ENOENT, errno.ENODATA)
@@ -47,6 +49,16 @@ class Urls:
     until_s: float
     is_refused: bool = False
     stored_bytes: int = 0  # that `put` is for; see meta.proto's SliceUrls
+
+
+async def renewing_urls(request: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request while it raises UrlNeeded, a few times at most. The request must ask for its URLs itself."""
+    for _ in range(_RENEWALS_MAX - 1):
+        try:
+            return await request()
+        except UrlNeeded:
+            continue
+    return await request()
 
 
 class UrlSource:

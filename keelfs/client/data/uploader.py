@@ -20,7 +20,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
-from keelfs.client.blocks.url_source import RENEWALS_MAX, UrlSource
+from keelfs.client.blocks.url_source import UrlSource, renewing_urls
 from keelfs.objects.block import SEGMENT_BYTES, BlockId, Proof, prove
 from keelfs.objects.durations import Waits
 from keelfs.objects.layout import object_key, object_keys
@@ -119,22 +119,16 @@ class Uploader:
                 if room is None or memoryview(encoded.data).obj is not room.obj:
                     self._memory.reserve(len(encoded.data))
                     held.callback(self._memory.reserve, -len(encoded.data))
-            return await self._attempt(key, ref, payload, encoded)
+            return await renewing_urls(partial(self._request, key, ref, payload, encoded))
 
         async with contextlib.AsyncExitStack() as held:
             return await self._requests.retried(attempt, given_up)
 
-    async def _attempt(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
+    async def _request(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
         """Returns the object that the store has. Raises ObjectStoreError."""
-        for left in reversed(range(RENEWALS_MAX)):
-            if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
-                await self._urls.for_writing(ref, len(encoded.data))
-            try:
-                return await self._requests.send(partial(self._put, key, ref, payload, encoded), len(encoded.data))
-            except UrlNeeded:
-                if not left:
-                    raise
-        raise AssertionError("the last attempt returns or raises")
+        if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
+            await self._urls.for_writing(ref, len(encoded.data))
+        return await self._requests.send(partial(self._put, key, ref, payload, encoded), len(encoded.data))
 
     # in worker threads
 
