@@ -474,6 +474,20 @@ def warm_up(place: Place) -> Check:
     return check
 
 
+def store_limits(place: Place) -> Check:
+    """The third mount has limits of bandwidth and its own timeout. It sees what the others write, and they see its file."""
+    data = os.urandom(200_000)
+    with (place.stage.cached / place.name / "limited").open("wb", buffering=0) as file:
+        file.write(data)
+        os.fsync(file.fileno())
+
+    def check(place: Place) -> None:
+        assert (place.there / "limited").read_bytes() == data
+        assert (place.stage.cached / place.name / "file").read_bytes() == place.contents
+
+    return check
+
+
 def python_api(place: Place) -> Check:
     """A program without a mount changes `file` and keeps it open. It sees what the mounts do, and they see what it does."""
     volume, path = place.stage.volume, f"{place.name}/file"
@@ -584,7 +598,8 @@ FEATURES: Final[tuple[Feature, ...]] = (
     directory_quota,
     user_quota,
     s3_gateway,  # it needs no lease
-    access_list_through_pyfuse3,  # nor does this
+    access_list_through_pyfuse3,  # nor do these
+    store_limits,
 )
 
 #: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.

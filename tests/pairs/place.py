@@ -56,9 +56,11 @@ class Stage:
 
     @functools.cached_property
     def cached(self) -> Path:
-        """The top on a third mount, which has a cache on two disks. A file:// store gets one only in a group."""
+        """The top on a third mount, which has a cache on two disks, and store limits. A file:// store gets a cache only
+        in a group."""
         disks = f"{self.cluster.home}/three.cache:{self.cluster.home}/three.second"
-        return self.cluster.mount("three", "--cache-group", "alone", "--cache-dir", disks) / self.directory
+        limits = ("--download-limit", "64MiB", "--upload-limit", "64MiB", "--store-timeout", "5m")
+        return self.cluster.mount("three", "--cache-group", "alone", "--cache-dir", disks, *limits) / self.directory
 
     @functools.cached_property
     def with_processes(self) -> Path:
