@@ -275,7 +275,9 @@ async def _data_path(
         now_ns=meta.time.now_ns,
     )
     if isinstance(meta.router, Router):
-        meta.router.journal.use(Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings))
+        meta.router.pack_with(
+            Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings), settings.buffer_bytes
+        )
     return data
 
 

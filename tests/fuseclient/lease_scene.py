@@ -49,12 +49,14 @@ class Store(MemoryStore):
 
 
 class Mount:
-    def __init__(self, meta: MetaClient, store: Store, codec: Codec | None = None) -> None:
-        settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes)
+    def __init__(self, meta: MetaClient, store: Store, codec: Codec | None = None, buffer_bytes: int = 300 << 20) -> None:
+        settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes, buffer_bytes=buffer_bytes)
         if codec is not None:
             settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
         data = StoreDataPath(store, MetaSliceService(meta), settings, now_ns=meta.time.now_ns)
-        meta.router.journal.use(Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings))
+        meta.router.pack_with(
+            Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings), settings.buffer_bytes
+        )
         self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
         self.aside_files = enable_set_aside(meta, data, self.fs, "/mnt")
@@ -160,12 +162,16 @@ class Scene:
 
 
 @contextlib.asynccontextmanager
-async def scene(home: Path, *, sets_aside: bool = False, **settings: Any) -> AsyncIterator[Scene]:
+async def scene(
+    home: Path, *, sets_aside: bool = False, buffer_bytes: int = 300 << 20, **settings: Any
+) -> AsyncIterator[Scene]:
     """At the end, no change may be set aside unless `sets_aside`, and the server's state must be sound."""
     async with serving(home, volume=False) as harness:
         await harness.make_volume(**settings)
         url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
-        mounts = [Mount(await MetaClient.connect(url, name, router=Router), store) for name in ("one", "two")]
+        mounts = [
+            Mount(await MetaClient.connect(url, name, router=Router), store, None, buffer_bytes) for name in ("one", "two")
+        ]
         try:
             yield Scene(harness, store, *mounts)
         finally:

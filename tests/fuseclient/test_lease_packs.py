@@ -16,10 +16,10 @@ from test_filesystem_files import close, write
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
-from keelfs.client.lease import local_state, packer
+from keelfs.client.lease import packer
 from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.core import reads
+from keelfs.core import keys, reads
 from keelfs.objects.object_store import ObjectStoreFull
 from tests.waiting import until
 
@@ -131,6 +131,24 @@ async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
     await writing
 
 
+async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) -> None:
+    buffer_bytes, files = 16 << 20, {f"d/{n}": DATA[n:] * 20 for n in range(50)}
+    async with scene(tmp_path, buffer_bytes=buffer_bytes) as both:
+        router, unstored = both.one.meta.router, []
+        router.on_change = lambda *change: unstored.append(router.journal.packer.unstored_bytes)
+        await both.one.mkdir("d")
+        for path, data in files.items():
+            await both.one.write(path, data)
+        await both.one.sync()
+        assert 0 < max(unstored) <= buffer_bytes // 8
+        copies = [value for key, value in router.state.store._values.items() if key.startswith(keys.INLINE)]
+        assert 0 < sum(map(len, copies)) <= buffer_bytes // 4
+        await asyncio.gather(*(both.one.write(path, data[1:]) for path, data in files.items()))
+        assert max(unstored) <= buffer_bytes // 8
+        for path, data in files.items():
+            assert await both.one.read(path) == await both.two.read(path) == data[1:]
+
+
 @pytest.mark.parametrize("how", ["unlink", "truncate", "overwrite", "append"])
 async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, how: str) -> None:
     """Invariant L5."""
@@ -144,8 +162,8 @@ async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, how: str
     assert both.store.puts == (1 if how == "append" else 2)
 
 
-async def test_contents_that_have_left_the_memory_are_read_from_the_pack(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_state, "CONTENTS_MAX", len(DATA))
+async def test_contents_that_have_left_the_memory_are_read_from_the_pack(both: Scene) -> None:
+    both.one.meta.router.state.contents_max = len(DATA)
     for name in "ab":
         await both.one.write(f"d/{name}", DATA)
     assert await both.one.read("d/a") == DATA

@@ -132,7 +132,7 @@ class _Unlimited(UsageAccounting):
 class LocalState:
     """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
     `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
-    `version`: of the last change."""
+    `version`: of the last change. `contents_max`: how many bytes of small files it keeps."""
 
     def __init__(self) -> None:
         self.store = LocalStore()
@@ -142,6 +142,7 @@ class LocalState:
         self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
         self.version = 0
         self.has_limits = False  # False: no directory is under a limit
+        self.contents_max = CONTENTS_MAX
         self._volume = 0
         self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
@@ -273,7 +274,7 @@ class LocalState:
             if piece.data:
                 self._contents.append((piece.slice, piece.size))
                 self._contents_bytes += piece.size
-        while self._contents_bytes > CONTENTS_MAX or len(self._contents) > INODES_MAX:
+        while self._contents_bytes > self.contents_max or len(self._contents) > INODES_MAX:
             number, size = self._contents.popleft()
             self.store.delete(keys.inline(number))
             self._contents_bytes -= size

@@ -64,7 +64,7 @@ class Packer:
         self.pack_bytes = min(settings.block_bytes, PACK_MAX)
         self.filling: FilePack | None = None
         self.unstored_bytes = 0
-        self._unstored_max = min(UNSTORED_MAX, settings.dirty_bytes_max)
+        self._unstored_max = min(UNSTORED_MAX, settings.buffer_bytes // 8)  # it exists in several copies until it is stored
         self._codec = settings.codec
         self._uploader = uploader
         self._slice_ids = slice_ids

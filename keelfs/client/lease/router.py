@@ -22,6 +22,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.lease import local_reads
 from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.link import SessionLink
+from keelfs.client.lease.packer import Packer
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
@@ -57,6 +58,11 @@ class Router:
     @property
     def version(self) -> int:
         return self.state.version
+
+    def pack_with(self, packer: Packer, buffer_bytes: int) -> None:
+        """Store small files in the background. Their local copies take at most a quarter of the buffer."""
+        self.journal.use(packer)
+        self.state.contents_max = min(self.state.contents_max, buffer_bytes // 4)
 
     def settled(self, ino: int) -> asyncio.Future[None] | None:
         return self.journal.settled(ino)
