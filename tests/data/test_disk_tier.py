@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
 import errno
 import os
@@ -141,6 +142,7 @@ def test_a_direct_write_is_complete_wherever_the_file_system_refuses_it(
     def refusing(fd: int, part: memoryview) -> int:
         if len(sizes) == accepted:
             raise OSError(errno.EINVAL, "not aligned")
+        assert ctypes.addressof(ctypes.c_char.from_buffer(part)) % files.PAGE_BYTES == 0  # or every disk would refuse it
         sizes.append(len(part))
         return write(fd, part)
 

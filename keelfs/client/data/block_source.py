@@ -49,7 +49,7 @@ class _Running:
 
 
 class BlockSource:
-    """`disk`: `tier`, if that is the disk cache. `background` owns tasks until `close`."""
+    """`disk`: the disk cache, if `tier` is it or leads to it. `background` owns tasks until `close`."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """The program of a data process: its arguments are the descriptors of its control socket and of its channels.
 
-It has no session with the metadata service, and keeps no payload. It makes one attempt for each block, through its own disk
-tier and store tier. It reports no errors: the mount then fetches the block itself, and meets them.
+It has no session with the metadata service, and keeps no payload. It reads through its own disk tier and store tier, and
+repeats no request that has failed. It reports no errors: the mount then fetches the block itself, and meets them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class _Blocks:
         settings.codec.data_key = self._keys.__getitem__
         requests = StoreRequests(Workers("fetch", 2 * at_once), clock, at_once=at_once, timeout_s=0)
         store = StoreTier(VolumeStore(setup.volume), settings, requests)
-        # A disk tier queues a quarter of its memory. Here that is half of the buffer; fetches take the other half.
+        # A disk tier's queued writes take a quarter of its memory. So they get half of the buffer, and fetches the rest.
         self._disk = None if cache is None else DiskTier(cache, store, settings, BlockMemory(2 * setup.buffer_bytes), clock)
         self._tier: Tier = self._disk or store
 
