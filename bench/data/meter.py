@@ -75,7 +75,11 @@ class Meter:
         )
 
     def _locks_s(self) -> list[float]:
-        return [self._lock.held_s(pid) if self._lock else 0.0 for pid in self._pids]
+        """Of the mount, and of its children that run the same interpreter."""
+        if self._lock is None:
+            return [0.0]
+        program = Path(f"/proc/{self.pid}/exe").resolve()
+        return [self._lock.held_s(pid) for pid in self._pids if Path(f"/proc/{pid}/exe").resolve() == program]
 
     def _counters(self) -> tuple[float, float, float]:
         return processes.cpu_s(self._pids), processes.children_cpu_s(), processes.written_bytes(self._store)
