@@ -23,10 +23,13 @@ from bench.models.juicefs import start_juicefs
 from bench.models.link import STORE
 from bench.models.site import Site
 from bench.programs import BenchError, run
+from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
+from keelfs.fuseclient.kernel.negotiation import MAX_READ_BYTES, PAGE_BYTES
 
 KEELFS, JUICEFS = "keelfs", "juicefs"
 LOCKED: Final = "lock"  # KeelFS on a store with TLS, with lock_time.c
 SPLIT: Final = "processes"  # the same, with data processes
+LARGE: Final = "large"  # LOCKED, with READs of 4 MiB
 PROCESSES: Final = 2
 CASES: Final = ("write", "cold", "uncached", "random", "cached", "single")
 STREAMS: Final = 4
@@ -67,7 +70,7 @@ class Experiment:
 
     @contextlib.contextmanager
     def locked(self, buffer_mib: int) -> Iterator[dict[str, System]]:
-        """LOCKED and SPLIT: a volume on a second MinIO, which has TLS. Data processes double the buffer, and take half."""
+        """LOCKED, SPLIT and LARGE: a volume on a second MinIO, which has TLS. SPLIT gets twice the buffer."""
         site, lock = self._site, LockTime(self._site.fresh("lock"))
 
         def mount(cache: Path, *options: str) -> list[Path]:
@@ -79,10 +82,20 @@ class Experiment:
             site.await_log(root, "a data process is ready", times=PROCESSES)
             return [root]
 
+        def large(cache: Path) -> list[Path]:
+            before = PAGES_LIMIT.read_text()  # of the whole machine, and only new mounts look at it
+            try:
+                PAGES_LIMIT.write_text(str(MAX_READ_BYTES // PAGE_BYTES))
+                (root,) = mount(cache)
+                site.await_log(root, "mounted")
+                return [root]
+            finally:
+                PAGES_LIMIT.write_text(before)
+
         with site.scope(), patch.dict(os.environ, AWS_CA_BUNDLE=os.environ["KEELFS_TLS_CA"]):
             endpoint, objects = site.start_store(9443, tls=True)
             site.format(LOCKED, endpoint=endpoint)
-            yield {LOCKED: System(LOCKED, mount, objects, lock), SPLIT: System(SPLIT, split, objects, lock)}
+            yield {name: System(name, how, objects, lock) for name, how in ((LOCKED, mount), (SPLIT, split), (LARGE, large))}
 
     def turn(self, system: System, cases: Collection[str]) -> None:
         """Write new files and read them. Each case gets a new mount, so that none finds the data in memory."""

@@ -8,7 +8,7 @@ from itertools import product
 from operator import attrgetter
 from typing import Final
 
-from bench.data.experiment import JUICEFS, KEELFS, LOCKED, PROCESSES, SHARD_STREAMS, SPLIT, Samples
+from bench.data.experiment import JUICEFS, KEELFS, LARGE, LOCKED, PROCESSES, SHARD_STREAMS, SPLIT, Samples
 from bench.data.meter import Sample
 from bench.models.figures import Figure, number
 from bench.models.jobs import PAGE_BYTES
@@ -16,7 +16,7 @@ from bench.models.jobs import PAGE_BYTES
 CORES: Final = 64
 LINK_GBIT: Final = 100
 _TITLES: Final = {"write": "write", "cold": "cold read", "cached": "read from the disk cache"}
-_SUFFIXES: Final = {LOCKED: "", SPLIT: f" with {PROCESSES} data processes"}
+_SUFFIXES: Final = {LOCKED: "", SPLIT: f" with {PROCESSES} data processes", LARGE: " with READs of 4 MiB"}
 #: What, the unit, the case, how a sample gives it, and the goal for the ratio to JuiceFS.
 _COMPARED: Final[tuple[tuple[str, str, str, Callable[[Sample], float], float | None], ...]] = (
     ("write", "MB/s", "write", attrgetter("mb_per_s"), 1.0),
@@ -48,7 +48,7 @@ def figures(samples: Samples, juicefs: str, buffer_mib: int) -> Iterator[Figure]
             statistics.median(map(value, found)) if (found := samples.get((system, case))) else None
             for system in (KEELFS, JUICEFS)
         )
-        if ours:
+        if ours is not None:
             yield Figure(what, unit, ours, theirs, juicefs, None if theirs is None else goal)
     for system, suffix in _SUFFIXES.items():
         for case, most in LOCK_GOALS.items():
@@ -61,6 +61,9 @@ def figures(samples: Samples, juicefs: str, buffer_mib: int) -> Iterator[Figure]
     if found := samples.get((KEELFS, "cached")):
         yield Figure(f"{_TITLES['cached']}, the busiest thread", "s/GB", _median(found, "busiest_thread"), goal=_THREAD_GOAL)
         yield Figure(f"{_TITLES['cached']}, the event loop's thread", "s/GB", _median(found, "main_thread"))
+    if found := samples.get((LARGE, "cached")):
+        what = f"{_TITLES['cached']}{_SUFFIXES[LARGE]}, the busiest thread"
+        yield Figure(what, "s/GB", _median(found, "busiest_thread"), goal=_THREAD_GOAL)
     for count in SHARD_STREAMS:
         for one in samples.get((KEELFS, f"streams{count}"), ()):
             yield Figure(f"the store sent, for {count} streams", "MB", one.store_mb, one.moved_mb, "read", _FETCHED_GOAL)

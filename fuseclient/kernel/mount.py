@@ -22,11 +22,14 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
+from keelfs.fuseclient.kernel.negotiation import MAX_READ_BYTES, PAGE_BYTES
 
 log = get_logger(__name__)
 
 DEVICE: Final = "/dev/fuse"
-READ_AHEAD_KIB: Final = 1024
+#: The most pages in a request. Linux 6.13 has made it a setting.
+PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
+_PAGES_LIMIT_DEFAULT: Final = 256
 _FUSERMOUNT: Final = "fusermount3"
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
@@ -55,7 +58,7 @@ class MountOptions:
     sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself does what they say
     dirsync: bool = False
     nonempty: bool = False  # allow a mountpoint that is not empty
-    max_read: int = 1 << 20
+    max_read: int = MAX_READ_BYTES
 
     @property
     def fsname_option(self) -> str:
@@ -76,7 +79,7 @@ class Mount:
         if self.device is None:
             return
         try:
-            Path(f"/sys/class/bdi/{self.device}/read_ahead_kb").write_text(str(READ_AHEAD_KIB))
+            Path(f"/sys/class/bdi/{self.device}/read_ahead_kb").write_text(str(read_ahead_kib()))
         except OSError as failure:
             log.debug("read-ahead stays at the kernel's default: %s", failure)
 
@@ -92,6 +95,15 @@ class Mount:
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
+
+
+def read_ahead_kib(pages_limit: Path = PAGES_LIMIT) -> int:
+    """As much as one READ holds, and at least 1 MiB."""
+    try:
+        pages = max(int(pages_limit.read_text()), _PAGES_LIMIT_DEFAULT)
+    except (OSError, ValueError):
+        pages = _PAGES_LIMIT_DEFAULT
+    return min(pages * PAGE_BYTES, MAX_READ_BYTES) >> 10
 
 
 def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = None) -> Mount:

@@ -15,6 +15,8 @@ from keelfs.fuseclient.kernel.codec import Init
 from keelfs.fuseclient.kernel.protocol import InitFlag
 
 MAX_WRITE_BYTES: Final = 1 << 20
+#: The kernel lowers this to its limit, which is 1 MiB by default. A READ costs the event loop the same time at any size.
+MAX_READ_BYTES: Final = 4 << 20
 PAGE_BYTES: Final = 4096
 
 WANTED: Final = (
@@ -96,7 +98,7 @@ def init_reply(init: Init, agreed: Negotiated, options: DriverOptions) -> bytes:
         options.max_background * 3 // 4,
         agreed.max_write,
         1,  # time granularity, nanoseconds
-        agreed.max_write // PAGE_BYTES,
+        MAX_READ_BYTES // PAGE_BYTES,
         0,
         agreed.flags >> 32,
         int(agreed.has(InitFlag.PASSTHROUGH)),  # the mount's stacking depth; with 1, an overlayfs still fits on top

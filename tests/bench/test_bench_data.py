@@ -22,7 +22,7 @@ from jepsen import network
 from tests.kubernetes.harness import programs
 
 SAMPLE = Sample(
-    500, cpu=2, busiest_thread=0.05, main_thread=0.04, lock=0.1, programs_cpu=0, moved_mb=1, store_mb=1, memory_mib=9
+    500, cpu=2, busiest_thread=0.05, main_thread=0.04, lock=0.1, programs_cpu=0, moved_mb=1, store_mb=1, memory_mib=9, kept_mb=8
 )
 #: For 0.2 s of CPU time each, one thread holds the lock, and one hashes without it.
 TWO_THREADS = """
@@ -52,11 +52,12 @@ def test_only_the_time_under_the_lock_counts(tmp_path):
 def test_medians_are_compared_and_the_largest_peak_of_keelfs_counts():
     samples = {
         ("keelfs", "cold"): [replace(SAMPLE, mb_per_s=rate, memory_mib=rate / 2) for rate in (100, 620, 600)],
-        ("juicefs", "cold"): [replace(SAMPLE, memory_mib=900)],
+        ("juicefs", "cold"): [replace(SAMPLE, memory_mib=900, kept_mb=4)],
     }
     assert table(tables.figures(samples, "J", 300)).splitlines()[2:] == [
         "| cold read | 600 MB/s | 500 MB/s, J | 1.2 | ≥ 1.1 | yes |",
         "| cold read, CPU of the mount | 2 s/GB | 2 s/GB, J | 1 | ≤ 0.8 | **no** |",
+        "| cold read, kept in the disk cache | 8 MB | 4 MB, J | 2 |  |  |",
         "| the mount's peak memory above its idle size (`cold`) | 310 MiB | 300 MiB, its buffer | 1.03 | ≤ 1 | **no** |",
     ]
 

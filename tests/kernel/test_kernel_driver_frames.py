@@ -85,7 +85,7 @@ async def test_init_takes_what_both_know() -> None:
     error, body = await kernel.ask(Opcode.INIT, 0, struct.pack("<IIII", 7, 31, 65536, 0x0FFFFFFF))
     assert error == 0
     major, minor, readahead, flags, _, _, max_write, gran, pages, _, flags2, _ = protocol.INIT_OUT.unpack(body)
-    assert (major, minor, readahead, max_write, gran, pages) == (7, 31, 65536, 1 << 20, 1, 256)
+    assert (major, minor, readahead, max_write, gran, pages) == (7, 31, 65536, 1 << 20, 1, 1024)
     assert flags & ~0x0FFFFFFF == 0
     assert flags2 == 0
     assert flags & protocol.InitFlag.DONT_MASK

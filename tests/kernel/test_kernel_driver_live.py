@@ -22,6 +22,7 @@ import pytest
 from live_mount import LiveMount
 
 from keelfs.client.operations import OPEN_KILL_PRIV
+from keelfs.fuseclient.kernel.mount import read_ahead_kib
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import ENTRIES_MAX, KernelNotifier
 from keelfs.fuseclient.kernel.protocol import InitFlag
@@ -509,4 +510,4 @@ def test_the_negotiated_options(mnt: LiveMount) -> None:
         assert agreed.has(flag)
     assert not agreed.has(InitFlag.WRITEBACK_CACHE)
     read_ahead = Path(f"/sys/class/bdi/{mnt.mounted.device}/read_ahead_kb").read_text()
-    assert int(read_ahead) == 1024
+    assert int(read_ahead) == read_ahead_kib() >= 1024

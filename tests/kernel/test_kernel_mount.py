@@ -134,7 +134,7 @@ def test_mount_and_unmount_leave_nothing(tmp_path: Path) -> None:
     assert (at.fstype, at.device) == ("fuse.keelfs", mounted.device)
     options = subprocess.run(["findmnt", "-no", "SOURCE,OPTIONS", path], capture_output=True, text=True, check=True).stdout
     assert options.startswith("keel://x/y")
-    for word in ("ro", "nosuid", "nodev", "allow_other", "default_permissions", "max_read=1048576"):
+    for word in ("ro", "nosuid", "nodev", "allow_other", "default_permissions", "max_read=4194304"):
         assert word in options.replace(" ", ",").strip().split(",")
     assert not os.get_inheritable(mounted.fd)
     mounted.unmount()
@@ -225,3 +225,10 @@ def test_anybody_may_mount_through_the_helper(tmp_path: Path) -> None:
     assert "mount without allow_other" in refused
     assert used.startswith("('mine', 65534, ")
     assert end == "unmounted"
+
+
+@pytest.mark.parametrize(("limit", "kib"), [(None, 1024), ("32\n", 1024), ("512\n", 2048), ("65535\n", 4096)])
+def test_read_ahead_is_as_long_as_the_longest_request(tmp_path: Path, limit: str | None, kib: int) -> None:
+    if limit is not None:
+        (tmp_path / "limit").write_text(limit)
+    assert m.read_ahead_kib(tmp_path / "limit") == kib
