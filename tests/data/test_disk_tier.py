@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import dataclasses
 import errno
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -14,13 +16,17 @@ from unittest import mock
 import pytest
 from local_slices import INO, LocalSlices
 
+from keelfs.base.clock import LoopClock
 from keelfs.base.tasks import result_of
-from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.disk import files
 from keelfs.client.blocks.disk.health import ERROR, Health
+from keelfs.client.blocks.disk_tier import DiskTier
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.open_files import CacheFile
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.tier import Fetch, Found, Span
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.codec import Codec
@@ -151,3 +157,28 @@ def test_a_direct_write_is_complete_wherever_the_file_system_refuses_it(
         files.write_direct(file.fileno(), data, int)
     assert (tmp_path / "file").read_bytes() == data
     assert sizes == [files.DIRECT_BYTES, files.DIRECT_BYTES, 4096][:accepted]
+
+
+async def test_read_blocks_bypass_the_page_cache_until_the_disk_falls_behind(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[bool] = []
+    monkeypatch.setattr(CacheDisk, "put", lambda _, is_direct, **__: asked.append(is_direct))
+
+    async def read(fetch: Fetch) -> Found:
+        return Found(0, memoryview(CONTENT)[:BLOCK], CONTENT[:BLOCK])
+
+    async def absent() -> None:
+        return None
+
+    def run(key: str, work: partial[bool]) -> Awaitable[bool | None]:
+        """A cache that has nothing, and whose writes never end."""
+        if "is_direct" not in work.keywords:
+            return absent()
+        work(None)
+        return asyncio.get_running_loop().create_future()
+
+    tier = DiskTier(SimpleNamespace(run=run), SimpleNamespace(read=read), disk.settings, BlockMemory(16 * BLOCK), LoopClock())
+    for number in range(6):
+        await tier.read(Fetch(BlockRef(1, number, BLOCK), Span(0, BLOCK), None))
+    assert asked == [True, True, False, False]  # the last two find the queue full
