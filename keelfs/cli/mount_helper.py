@@ -22,20 +22,9 @@ from dotenv import dotenv_values
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
-from keelfs.cli.commands.mount import FSTAB_NOISE, mount_in_background
+from keelfs.cli.commands.mount import FSTAB_NOISE, SETTINGS, SWITCHES, mount_in_background
 
 CREDENTIALS: Final = "credentials"
-#: Options of `keelfs mount` with a value, in fstab's spelling.
-SETTINGS: Final = frozenset(
-    (
-        *("cache_dir", "cache_size", "cache_free", "buffer_size", "attr_cache", "entry_cache"),
-        *("store_timeout", "upload_limit", "download_limit", "data_processes"),
-        *("consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
-        *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
-        *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
-    )
-)
-SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption"))
 
 
 class Translation(NamedTuple):
@@ -83,6 +72,8 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
             plain.append(option)
         elif name == "remount":
             raise ClientError("a mounted volume cannot be changed: unmount it, and mount it again")
+        elif name in SETTINGS and not sloppy:
+            raise ClientError(f"the mount option {name} needs a value: {name}=VALUE", exit_code=ExitCode.USAGE)
         elif not (sloppy or name in FSTAB_NOISE or name.startswith("x-")):
             known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, *KERNELS)))
             raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=ExitCode.USAGE)

@@ -9,8 +9,9 @@ import pytest
 import typer
 
 from keelfs.base.errors import ClientError
+from keelfs.cli.commands.mount import SETTINGS, SWITCHES
 from keelfs.cli.main import make_app
-from keelfs.cli.mount_helper import SETTINGS, SWITCHES, read_credentials, run, translate
+from keelfs.cli.mount_helper import read_credentials, run, translate
 
 
 def test_every_setting_of_the_command_is_an_option() -> None:
@@ -35,11 +36,17 @@ def test_translate(options: str, arguments: list[str]) -> None:
     assert translate(options).arguments == arguments
 
 
-@pytest.mark.parametrize("option", ["cache_siez=1GiB", "cache_size", "background", "ready_fd=3"])
+@pytest.mark.parametrize("option", ["cache_siez=1GiB", "background", "ready_fd=3"])
 def test_an_unknown_option_is_refused_unless_mount_is_sloppy(option: str) -> None:
     with pytest.raises(ClientError, match="there is no mount option"):
         translate(option)
     assert translate(option, sloppy=True).arguments == []
+
+
+def test_a_setting_without_a_value_is_refused_unless_mount_is_sloppy() -> None:
+    with pytest.raises(ClientError, match="cache_size needs a value"):
+        translate("cache_size")
+    assert translate("cache_size", sloppy=True).arguments == []
 
 
 def test_a_mounted_volume_cannot_be_changed() -> None:

@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 import typer
 
@@ -36,6 +36,17 @@ if TYPE_CHECKING:
 
 #: Options of mount(8) and fstab that `-o` accepts besides the kernel's (ro, rw, noexec, ...).
 FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
+#: Options of `keelfs mount` with a value, in fstab's spelling.
+SETTINGS: Final = frozenset(
+    (
+        *("cache_dir", "cache_size", "cache_free", "buffer_size", "attr_cache", "entry_cache"),
+        *("store_timeout", "upload_limit", "download_limit", "data_processes"),
+        *("consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
+        *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
+        *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
+    )
+)
+SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption"))
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
 
@@ -126,6 +137,13 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
 def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
     options = [part for text in texts for part in text.split(",") if part and part not in FSTAB_NOISE]
     options = [part for part in options if not part.startswith("x-")]
+    for option in options:
+        name, is_set, value = option.partition("=")
+        if name.replace("-", "_") in SETTINGS | SWITCHES:
+            flag = f"--{name.replace('_', '-')}{is_set}{value}"
+            raise ClientError(
+                f"-o takes only the kernel's options; write {flag} in place of {option}", exit_code=ExitCode.USAGE
+            )
     return (*options, *(("ro",) if read_only and "ro" not in options else ()))
 
 
