@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import os
 import signal
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -120,6 +121,26 @@ async def test_a_process_that_dies_or_hangs_is_replaced(tmp_path: Path, monkeypa
             assert await mount.get() == FURTHER
             await mount.ready(after=pid)
             assert await mount.get() == PAYLOAD
+
+
+async def test_a_process_gets_no_volume_key_and_admits_no_debugger(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a process itself can ask whether it is dumpable. This one reports when it would begin to serve."""
+    program = f"""if True:
+        import ctypes, os, pathlib, sys
+        from keelfs.client.data.processes import child
+        async def report(*arguments):
+            is_dumpable = ctypes.CDLL(None).prctl(3, 0, 0, 0, 0)  # PR_GET_DUMPABLE
+            secrets = [name for name, value in os.environ.items() if value == "withheld"]
+            pathlib.Path({str(tmp_path / "report")!r}).write_text(repr((is_dumpable, secrets)))
+            await serve(*arguments)
+        serve, child._serve = child._serve, report
+        child.main(sys.argv[1:])
+    """
+    monkeypatch.setattr(tier, "_COMMAND", (sys.executable, "-c", program))
+    monkeypatch.setenv("KEELFS_KEY", "withheld")
+    monkeypatch.setenv("KEELFS_TOKEN", "withheld")
+    async with mounted(tmp_path):
+        assert (tmp_path / "report").read_text() == "(0, [])"
 
 
 def _is_gone(pid: int) -> bool:

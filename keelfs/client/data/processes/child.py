@@ -33,6 +33,7 @@ from keelfs.client.data.processes.protocol import ANSWER, READY, REQUEST, Setup,
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects.block import BlockId
 from keelfs.objects.codec import Segments
+from keelfs.objects.key_source import forbid_core_dumps
 from keelfs.objects.object_store import ObjectStoreError
 
 
@@ -102,6 +103,7 @@ async def _serve(setup: Setup, control: socket.socket, channels: list[socket.soc
 
 
 def main(descriptors: list[str]) -> None:
+    forbid_core_dumps()  # data keys may come, and exec has undone the mount's own protection
     log_as_library()
     control, *channels = (socket.socket(fileno=int(number)) for number in descriptors)
     if not (line := control.makefile("rb").readline()).endswith(b"\n"):

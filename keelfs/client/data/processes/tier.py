@@ -28,6 +28,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.tier import Fetch, Found, Tier
 from keelfs.client.data.processes.protocol import ANSWER, READY, REQUEST, Setup, Source
+from keelfs.objects.key_source import KEY_VARIABLE
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 
 #: For a smaller block, the exchange takes as long as the fetch.
@@ -39,6 +40,8 @@ _ANSWER_S: Final = 30
 _END_S: Final = 10
 _RESTARTS: Final = RetryPolicy(1.0, 60.0)
 _COMMAND: Final = (sys.executable, "-P", "-m", "keelfs.client.data.processes.child")
+#: A process needs neither, and other programs of the user can read its environment while it starts.
+_WITHHELD: Final = (KEY_VARIABLE, "KEELFS_TOKEN")
 
 _log = get_logger(__name__)
 
@@ -195,6 +198,7 @@ class _Process:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=descriptors,
+                env={name: value for name, value in os.environ.items() if name not in _WITHHELD},
                 process_group=0,  # Ctrl-C is for the mount, which ends this process in order
             )
             ours.pop_all()
