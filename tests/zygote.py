@@ -49,6 +49,7 @@ _ON_DEMAND: Final = (
         "grpc._channel",
         "rich.status",
         "structlog.stdlib",
+        "typer._click.decorators",
     ),
 )
 
@@ -136,14 +137,14 @@ class Zygote:
         return Child(arguments, reports)
 
     def run(
-        self, arguments: Sequence[str], env: Mapping[str, str], network: str, said: str
+        self, arguments: Sequence[str], env: Mapping[str, str], network: str, said: str, patch: str = ""
     ) -> subprocess.CompletedProcess[str]:
         """`keelfs ARGUMENTS` to its end, with `said` on standard input."""
         with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             stdin.write(said.encode())
             stdin.seek(0)
             streams = [file.fileno() for file in (stdin, out, err)]
-            code = self.start(arguments, env, network, streams).wait(COMMAND_S)
+            code = self.start(arguments, env, network, streams, patch=patch).wait(COMMAND_S)
             texts = []
             for file in (out, err):
                 file.seek(0)
@@ -206,7 +207,13 @@ def parser_of(command: tuple[str, ...]) -> object:
 
     from keelfs.cli.main import make_app
 
-    return typer.main.get_command(make_app(command))
+    parser = typer.main.get_command(make_app(command))
+    path: list[Any] = [parser]
+    for word in " ".join(command).split():
+        path.append(path[-1].commands[word])
+    for parameter in (one for level in path for one in level.params):
+        parameter.get_runtime_param()  # typer would build this validator at its first use, in each child
+    return parser
 
 
 def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import struct
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from tests.contracts.memory_store import MemoryStore
 from tests.waiting import until
 
 BLOCK = 16 * SEGMENT_BYTES
-CONTENT = b"".join(number.to_bytes(4, "big") for number in range(6 * BLOCK // 4))
+CONTENT = struct.pack(f">{6 * BLOCK // 4}I", *range(6 * BLOCK // 4))
 
 
 class World:

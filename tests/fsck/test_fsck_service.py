@@ -22,6 +22,7 @@ from tests.fsck.test_fsck_corruptions import edit, fsck
 from tests.metaserver.stream_peer import Harness, Peer, serving
 
 ANSWER_S = 20
+SEGMENT_BYTES = 4 << 20  # each opening of the log reads its whole last segment
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +71,7 @@ async def attached(node: Harness) -> Peer | None:
 
 async def use(scene: Scene) -> None:
     """Serve both volumes, and do everything with the damaged one."""
-    async with serving(scene.data, volume=False) as node:
+    async with serving(scene.data, volume=False, log_segment_bytes=SEGMENT_BYTES) as node:
         leader_state = node.server.leader_state
         assert leader_state is not None
         ended = asyncio.create_task(node.server.wait())

@@ -110,10 +110,10 @@ def start_mirror(cluster: Cluster, data: Path, address: str, metrics: str) -> Pr
     return mirror
 
 
-@pytest.fixture(scope="module")
-def site(module_home: Path) -> Iterator[Site]:
+@contextlib.contextmanager
+def running_site(home: Path) -> Iterator[Site]:
     """Nodes and store have disks of their own, in memory. So the machine's disk can neither fire an alert nor stall a node."""
-    home, nodes = module_home, ("n1", "n2", "n3")
+    nodes = ("n1", "n2", "n3")
     metrics = {name: f"127.0.0.1:{port}" for name, port in zip((*nodes, "m1", *MOUNTS), free_ports(6, 1), strict=True)}
     with contextlib.ExitStack() as stack:
         for name in (*nodes, "m1", "objects", "prometheus"):
@@ -143,6 +143,12 @@ def site(module_home: Path) -> Iterator[Site]:
                     cluster.keelfs("down", cluster.data(name), check=False)
 
 
+@pytest.fixture(scope="module")
+def site(module_home: Path) -> Iterator[Site]:
+    with running_site(module_home) as running:
+        yield running
+
+
 @contextlib.contextmanager
 def programs(site: Site) -> Iterator[list[OSError]]:
     """On each mount a program writes a file and reads the other one's, again and again. Yields their errors."""
@@ -170,20 +176,25 @@ def programs(site: Site) -> Iterator[list[OSError]]:
         thread.join()
 
 
-def test_the_rules_on_series_of_real_scrapes(site: Site, home: Path) -> None:
+def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
+    """The site ends before promtool starts: while it is scraped, it takes more CPU time than promtool does."""
+
     def scrape(address: str, needed: str) -> str:
         found: list[str] = []
         wait_for(lambda: found.append(fetch(f"http://{address}/metrics")) or f"\n{needed}" in found[-1], needed, every_s=0.2)
         return found[-1]
 
     address = f"127.0.0.1:{free_port()}"
-    with Cluster(home, options=("--metrics", address)) as single:
+    for name in ("single", "site"):
+        (home / name).mkdir()
+    with Cluster(home / "single", options=("--metrics", address)) as single:
         single.start()
         scrapes = {"single": scrape(address, "keelfs_volume_used_bytes")}
-    leader = site.cluster.leader()
-    scrapes["leader"] = scrape(site.metrics[leader], 'keelfs_mounts_store_duration_seconds_count{operation="put"')
-    scrapes["follower"] = scrape(site.metrics["n2" if leader == "n1" else "n1"], "keelfs_node_is_leader 0")
-    scrapes["mirror"] = scrape(site.metrics["m1"], "keelfs_mirror_data_lag_seconds")
+    with running_site(home / "site") as site:
+        leader = site.cluster.leader()
+        scrapes["leader"] = scrape(site.metrics[leader], 'keelfs_mounts_store_duration_seconds_count{operation="put"')
+        scrapes["follower"] = scrape(site.metrics["n2" if leader == "n1" else "n1"], "keelfs_node_is_leader 0")
+        scrapes["mirror"] = scrape(site.metrics["m1"], "keelfs_mirror_data_lag_seconds")
     (home / "test.yml").write_text(json.dumps(promtool_test(scrapes)))
     promtool("test", "rules", home / "test.yml")
 

@@ -22,6 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SOAK_SEEDS = int(os.environ.get("KEELFS_SIM_SEEDS", "20000"))
 WORKERS = 2
 BLOCK = 50
+TRACED = 60  # the first seeds, which test_runs_are_not_idle runs and judges
 
 
 def failures(seeds: range) -> list[str]:
@@ -39,7 +40,7 @@ def run_all(first: int, count: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("first", "count"), [(0, 100), pytest.param(100, 200, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("first", "count"), [(TRACED, 100 - TRACED), pytest.param(100, 200, marks=pytest.mark.soak)])
 def test_no_promise_is_broken(first: int, count: int) -> None:
     run_all(first, count)
 
@@ -71,7 +72,7 @@ def test_a_seed_is_a_run() -> None:
 def test_runs_are_not_idle() -> None:
     """Chance brings about what the simulator is for: elections, state images, refused disks, answers in between."""
     lines: list[str] = []
-    for seed in range(60):
+    for seed in range(TRACED):
         outcome = run_seed(seed, verbose=True)
         assert not outcome.failure, outcome.report()
         lines += outcome.trace
