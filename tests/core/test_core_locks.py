@@ -9,7 +9,7 @@ import pytest
 from core_world import World
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads
@@ -514,7 +514,14 @@ class LocksBesideTable(RuleBasedStateMachine):
 
 
 TestLocksBesideTable = LocksBesideTable.TestCase
-TestLocksBesideTable.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestLocksBesideTable.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
+
+
+@pytest.mark.soak
+def test_locks_beside_the_table_for_long() -> None:
+    run_state_machine_as_test(
+        LocksBesideTable, settings=settings(TestLocksBesideTable.settings, max_examples=1000, print_blob=True)
+    )
 
 
 REQUESTS = st.builds(

@@ -8,12 +8,13 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+import pytest
 from core_model import No, Node, Tree, User
 from core_world import DictTxn, World
 from dump_and_load import check_reload
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, machine, reads
@@ -300,8 +301,15 @@ def replayed(log: list[Entry]) -> DictTxn:
 
 TestCoreBesideModel = CoreBesideModel.TestCase
 TestCoreBesideModel.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=30, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )
+
+
+@pytest.mark.soak
+def test_the_core_beside_the_model_for_long() -> None:
+    run_state_machine_as_test(
+        CoreBesideModel, settings=settings(TestCoreBesideModel.settings, max_examples=1000, print_blob=True)
+    )
 
 
 def test_a_refused_op_is_the_same_on_replay() -> None:

@@ -246,7 +246,7 @@ def units_of(txn: DictTxn, ino: int) -> dict[int, tuple[int, int]]:
 
 
 TestFiles = Files.TestCase
-TestFiles.settings = settings(max_examples=30, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck))
+TestFiles.settings = settings(max_examples=15, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @pytest.mark.soak

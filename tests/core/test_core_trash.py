@@ -13,7 +13,7 @@ from core_world import SECOND, World
 from dump_and_load import check_reload
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from test_core_invariants import DAMAGE, world
 
 from keelfs.core import codec, invariants, keys, reads
@@ -185,7 +185,12 @@ class Trash(RuleBasedStateMachine):
 
 
 TestTrash = Trash.TestCase
-TestTrash.settings = settings(max_examples=50, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck))
+TestTrash.settings = settings(max_examples=25, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck))
+
+
+@pytest.mark.soak
+def test_the_trash_for_long() -> None:
+    run_state_machine_as_test(Trash, settings=settings(TestTrash.settings, max_examples=1000, print_blob=True))
 
 
 @settings(deadline=None)

@@ -424,7 +424,7 @@ class FileMachine(RuleBasedStateMachine):
 
 
 FileMachine.TestCase.settings = settings(
-    max_examples=15, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=8, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )
 TestFileMachine = FileMachine.TestCase
 

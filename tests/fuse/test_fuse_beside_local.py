@@ -450,12 +450,12 @@ def drive(cluster: Cluster, scratch: Path, runs: int, steps: int) -> None:
 
 @pytest.mark.timeout(900)
 def test_a_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:
-    drive(cluster, scratch, runs=30, steps=60)
+    drive(cluster, scratch, runs=20, steps=60)
 
 
 @pytest.mark.timeout(900)
 def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path) -> None:
-    drive(synchronous, scratch, runs=25, steps=60)
+    drive(synchronous, scratch, runs=12, steps=60)
 
 
 @pytest.mark.soak

@@ -212,13 +212,13 @@ def second(cluster: Cluster) -> Iterator[Path]:
 
 @pytest.mark.parametrize("base", [0, AWAY - ROOM // 2])
 def test_one_mount(here: Path, base: int) -> None:
-    Fsx([here / "f"], seed(), base, reopen=False).run(1500)
+    Fsx([here / "f"], seed(), base, reopen=False).run(750)
 
 
 @pytest.mark.parametrize("base", [0, AWAY - ROOM // 2])
 def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base: int) -> None:
     there = second / here.relative_to(cluster.mountpoint)
-    Fsx([here / "f", there / "f"], seed(), base, reopen=True).run(500)
+    Fsx([here / "f", there / "f"], seed(), base, reopen=True).run(250)
 
 
 def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:

@@ -121,15 +121,18 @@ def test_a_file_that_was_opened_before_anybody_locked(cluster: Cluster, here: Pa
 
 
 @pytest.mark.parametrize("how", ["w", "ow", "flock"])
-def test_eight_processes_on_two_mounts_lose_no_count(here: Path, second: Path, actors: list[Actor], how: str) -> None:
+@pytest.mark.parametrize("rounds", [20, pytest.param(100, marks=pytest.mark.soak)])
+def test_eight_processes_on_two_mounts_lose_no_count(
+    here: Path, second: Path, actors: list[Actor], how: str, rounds: int
+) -> None:
     (here / "count").write_bytes(b"%020d" % 0)
     ways = [here / "count", second / here.name / "count"]
     for number, actor in enumerate(actors):
         assert actor.do("open", "f", str(ways[number % 2]), os.O_RDWR) == "ok"
     for actor in actors:
-        actor.tell("count", "f", 40, how)
+        actor.tell("count", "f", rounds, how)
     assert [actor.answer(120) for actor in actors] == ["ok"] * 8
-    assert [int(way.read_bytes()) for way in ways] == [320, 320]
+    assert [int(way.read_bytes()) for way in ways] == [8 * rounds] * 2
 
 
 def test_eight_processes_on_two_mounts_lose_no_line(here: Path, second: Path, actors: list[Actor]) -> None:

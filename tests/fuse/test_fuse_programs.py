@@ -121,9 +121,10 @@ def test_a_c_project_configures_and_builds(here: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])
-def test_sqlite_with_four_writers(here: Path, mode: str) -> None:
+@pytest.mark.parametrize("rows", [15, pytest.param(40, marks=pytest.mark.soak)])
+def test_sqlite_with_four_writers(here: Path, mode: str, rows: int) -> None:
     path = here / "data.db"
-    rows, writers = 40, 4
+    writers = 4
     program = (
         "import sqlite3, sys\n"
         "db = sqlite3.connect(sys.argv[1], timeout=120, isolation_level=None)\n"

@@ -102,9 +102,10 @@ def test_a_reader_beside_an_appender_meets_each_line_once(here: Path, there: Pat
     follow_two_appenders(here / "log", there / "log", ROUNDS)
 
 
-def test_a_read_that_meets_an_append_on_its_own_mount_gets_no_zeros(here: Path, there: Path) -> None:
+@pytest.mark.parametrize("files", [100, pytest.param(400, marks=pytest.mark.soak)])
+def test_a_read_that_meets_an_append_on_its_own_mount_gets_no_zeros(here: Path, there: Path, files: int) -> None:
     """The race is most likely in a directory whose lease is being recalled: it hit one file in twenty."""
-    for name in map(str, range(200)):
+    for name in map(str, range(files)):
         (here / name).mkdir()
         follow_two_appenders(here / name / "log", there / name / "log", 2)
 

@@ -168,12 +168,12 @@ def seen(raw: bytes) -> bytes:
     return raw[:104] + raw[120:]
 
 
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("huge", [10**6, 3])
-@given(steps=st.lists(step, max_size=40))
-@settings(max_examples=150, deadline=None)
-def test_what_is_believed_is_true(huge: int, leases: bool, steps: list[tuple]) -> None:
-    async def run() -> None:
+@pytest.mark.parametrize("examples", [60, pytest.param(1500, marks=pytest.mark.soak)])
+def test_what_is_believed_is_true(huge: int, leases: bool, examples: int) -> None:
+    async def run(steps: list[tuple]) -> None:
         one = Run(huge, leases)
         await one.prepare()
         for action in steps:
@@ -183,4 +183,9 @@ def test_what_is_believed_is_true(huge: int, leases: bool, steps: list[tuple]) -
         await one.finish()
         await one.check()
 
-    asyncio.run(run())
+    @given(steps=st.lists(step, max_size=40))
+    @settings(max_examples=examples, deadline=None)
+    def holds(steps: list[tuple]) -> None:
+        asyncio.run(run(steps))
+
+    holds()

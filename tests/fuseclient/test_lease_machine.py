@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from local_meta import ROOT, LocalMeta
@@ -337,8 +338,15 @@ async def run(steps: list[Step]) -> None:
         await beside.compare()
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(STEPS, max_size=40))
 @example([Step("compact_chunk", 1, 0, b"a", b"a", 0), Step("readdir", 0, 0, b"a", b"a", 0)])
 def test_a_lease_changes_no_answer(steps: list[Step]) -> None:
+    asyncio.run(run(steps))
+
+
+@pytest.mark.soak
+@settings(max_examples=3000, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(STEPS, max_size=40))
+def test_a_lease_changes_no_answer_for_long(steps: list[Step]) -> None:
     asyncio.run(run(steps))

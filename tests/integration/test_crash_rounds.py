@@ -189,7 +189,7 @@ def crash(home: Path, kills: int) -> None:
 
 
 def test_acknowledged_changes_survive_kills(home: Path) -> None:
-    crash(home, kills=6)
+    crash(home, kills=4)
 
 
 @pytest.mark.soak

@@ -19,6 +19,7 @@ from tests.activity.scraping import scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.forks import Fork
 from tests.waiting import DEADLINE_S, wait_for
+from tests.zygote import zygote
 
 
 def processes(*words: str) -> list[int]:
@@ -200,13 +201,15 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
     assert [path for path in (home / "objects").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.parametrize("patch", ["tests.keelfs.short_demo", pytest.param("", marks=pytest.mark.soak)], ids=["short", "whole"])
 def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
-    home: Path, monkeypatch: pytest.MonkeyPatch
+    home: Path, monkeypatch: pytest.MonkeyPatch, patch: str
 ) -> None:
     for name in ("compileall", "keelfs"):
         (home / f"{name}.py").write_text("raise SystemExit(f'KeelFS has imported {__file__}')")
     monkeypatch.chdir(home)
-    done = keelfs("demo", "--dir", home / "demo")
+    done = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", patch)
+    assert done.returncode == 0, done.stdout + done.stderr
     assert "All files are unchanged." in done.stdout
     assert not os.path.ismount(home / "demo/mnt")
     assert not processes(str(home / "demo"))

@@ -125,7 +125,7 @@ class Model:
 async def test_whatever_breaks_between_a_source_and_its_mirror(tmp_path: Path) -> None:
     seed = int(os.environ.get("KEELFS_MIRROR_SEED") or random.SystemRandom().randrange(10**6))
     print(f"KEELFS_MIRROR_SEED={seed}")
-    await run(tmp_path, random.Random(seed), 40)
+    await run(tmp_path, random.Random(seed), 20)
 
 
 @pytest.mark.soak
