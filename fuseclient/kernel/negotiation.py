@@ -15,7 +15,7 @@ from keelfs.fuseclient.kernel.codec import Init
 from keelfs.fuseclient.kernel.protocol import InitFlag
 
 MAX_WRITE_BYTES: Final = 1 << 20
-#: The kernel lowers this to its limit, which is 1 MiB by default. A READ costs the event loop the same time at any size.
+#: The kernel lowers this to its limit, which is 1 MiB by default. Fewer, larger READs cost the event loop less.
 MAX_READ_BYTES: Final = 4 << 20
 PAGE_BYTES: Final = 4096
 
