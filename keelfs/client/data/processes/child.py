@@ -19,6 +19,7 @@ import uvloop
 from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import log_as_library
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.base.workers import Workers
@@ -99,7 +100,7 @@ async def _serve(setup: Setup, control: socket.socket, channels: list[socket.soc
         control.sendall(READY)
         await in_daemon_thread(lambda: control.recv(1))
     await blocks.close()
-    os._exit(0)  # threads may hang on a disk or in the store's client
+    os._exit(ExitCode.OK)  # threads may hang on a disk or in the store's client
 
 
 def main(descriptors: list[str]) -> None:
@@ -107,7 +108,7 @@ def main(descriptors: list[str]) -> None:
     log_as_library()
     control, *channels = (socket.socket(fileno=int(number)) for number in descriptors)
     if not (line := control.makefile("rb").readline()).endswith(b"\n"):
-        os._exit(0)  # the mount has ended meanwhile
+        os._exit(ExitCode.OK)  # the mount has ended meanwhile
     try:
         setup = Setup.decode(line)
         pool_freed_buffers(setup.buffer_bytes)
