@@ -167,3 +167,14 @@ def here(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Path]:
     folder.mkdir()
     yield folder
     subprocess.run(["rm", "-rf", str(folder)], check=True)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def ports_of_this_worker() -> None:
+    """Two workers could otherwise find the same port free, before either has started its server."""
+    from keelfs.admin.node import free_ports
+
+    number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    share = max(len(free_ports.PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), 1500)
+    start = number * share % (len(free_ports.PORTS) - share + 1)
+    free_ports.PORTS = free_ports.PORTS[start : start + share]

@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import random
 import socket
+from collections import deque
 from typing import Final
 
 from keelfs.base.errors import ClientError
 
-_PORT_MIN: Final = 10_000
-_PORT_MAX: Final = 32_000
+#: Below the ports that the kernel gives to outgoing connections, which could take them between two starts.
+PORTS = range(10_000, 32_000)
+#: The servers of these ports may not have started yet.
+_given: Final[deque[int]] = deque(maxlen=1000)
 
 
 def free_port_pair() -> int:
@@ -19,19 +22,19 @@ def free_port_pair() -> int:
 
 
 def free_ports(count: int, run: int) -> list[int]:
-    """Ports on loopback, each the first of `run` neighbours that are free now, none of them in two runs.
-
-    They lie below those that the kernel gives to outgoing connections, which could take them between two starts.
-    """
+    """Ports on loopback, each the first of `run` neighbours that are free now, and that no recent call has returned."""
     draw = random.SystemRandom()
     found: list[int] = []
     with contextlib.ExitStack() as held:
         for _ in range(1000):
-            port = draw.randrange(_PORT_MIN, _PORT_MAX - run)
+            port = draw.randrange(PORTS.start, PORTS.stop - run)
+            if any(number in _given for number in range(port, port + run)):
+                continue
             with contextlib.ExitStack() as these, contextlib.suppress(OSError):
                 for number in range(port, port + run):
                     these.enter_context(socket.socket()).bind(("127.0.0.1", number))
                 held.enter_context(these.pop_all())
+                _given.extend(range(port, port + run))
                 found.append(port)
                 if len(found) == count:
                     return found
