@@ -34,6 +34,13 @@ def test_the_image_has_the_libraries_that_the_tests_use() -> None:
     assert image <= tested, "run `make lock`"
 
 
+def test_the_build_prunes_only_libraries_that_it_has_installed() -> None:
+    """`find` fails for a directory that does not exist, and so did the build."""
+    pruned = re.findall(r"(\w+)/data\b", (ROOT / "packaging" / "Containerfile").read_text())
+    assert pruned
+    assert set(pruned) <= set(re.findall(r"^(\S+)==", _LOCK.read_text(), re.MULTILINE))
+
+
 def test_every_module_loads_from_bytecode_as_an_ordinary_user(namespace: Namespace) -> None:
     namespace.pod("import", containers=[{"name": "main", "image": KEELFS, "command": ["python3", "-c", _IMPORT_ALL]}])
     namespace.wait("pod", "import", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
