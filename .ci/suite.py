@@ -1,8 +1,7 @@
 """`.ci/test [ARGUMENT...]`: runs all tests but the soak with pytest-xdist. The arguments go to pytest.
 
 - tests/groups.py says which tests share a worker, and which start first.
-- The run has its own mount namespace. Otherwise a container that another program starts would copy our mounts, and a mount
-  ends only when its last copy does.
+- Each worker has its own mount namespace (tests/own_mounts.py).
 - The run has its own folder. Processes and mounts that the tests leave behind are ended and named, also after an interrupt.
 - Hypothesis tries the same examples each time, so that a failure comes from the change under test.
 
@@ -12,7 +11,6 @@ The exit code is pytest's.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import shutil
 import signal
@@ -31,11 +29,9 @@ WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
 STUCK_S: Final = 1000
 
 _OPTIONS: Final = (
-    *("-m", "not soak", "--hypothesis-profile=ci", "--durations=15"),
+    *("-m", "not soak", "-p", "tests.own_mounts", "--hypothesis-profile=ci", "--durations=15"),
     *(f"--numprocesses={WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder", "--max-worker-restart=0"),
 )
-_CLONE_NEWNS: Final = 0x20000
-_MS_REC, _MS_PRIVATE = 1 << 14, 1 << 18
 
 
 class Watchdog:
@@ -52,33 +48,34 @@ class Watchdog:
             signal.alarm(STUCK_S)
 
 
-def isolate() -> None:
-    """Give this process a private mount namespace, or say why not. Call it before any thread starts."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(_CLONE_NEWNS) or libc.mount(b"none", b"/", None, ctypes.c_ulong(_MS_REC | _MS_PRIVATE), None):
-        print(f"no mount namespace of our own ({os.strerror(ctypes.get_errno())}): other programs can hold the tests' mounts")
-
-
 def sweep(folder: Path, reason: str) -> None:
-    """Kill the processes that have inherited the run's folder, unmount what is below it, and name both."""
+    """Unmount what is below the run's folder, kill the processes that have inherited the folder, and name both."""
     mark = f"KEELFS_TEST_DIR={folder}".encode()
+    commands = {}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # it has ended, or belongs to another user
             if mark in (process / "environ").read_bytes().split(b"\0"):
-                command = (process / "cmdline").read_text(errors="replace").replace("\0", " ").strip()
-                os.kill(int(process.name), signal.SIGKILL)
-                print(f"{reason}, killed: {command}")
-    for line in reversed(Path("/proc/self/mountinfo").read_text().splitlines()):
+                commands[int(process.name)] = (process / "cmdline").read_text(errors="replace").replace("\0", " ").strip()
+    for pid in (*commands, os.getpid()):
+        with contextlib.suppress(OSError):
+            unmount_below(folder, pid, reason)
+    for pid, command in commands.items():
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+        print(f"{reason}, killed: {command}")
+
+
+def unmount_below(folder: Path, pid: int, reason: str) -> None:
+    """In the mount namespace of that process."""
+    for line in reversed(Path(f"/proc/{pid}/mountinfo").read_text().splitlines()):
         mountpoint = line.split()[4]
         if mountpoint.startswith(f"{folder}/"):
-            subprocess.run(["umount", "-f", "-l", mountpoint], check=False, capture_output=True)
+            subprocess.run(["umount", "--namespace", str(pid), "-cfl", mountpoint], check=False, capture_output=True)
             print(f"{reason}, unmounted: {mountpoint}")
 
 
 def main(arguments: list[str]) -> int:
     os.chdir(ROOT)
-    if os.geteuid() == 0:  # nobody else runs tests that mount
-        isolate()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="k-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))

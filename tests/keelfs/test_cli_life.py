@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import re
 import shutil
 import signal
 import subprocess
@@ -108,17 +107,15 @@ def test_a_mount_in_the_background_is_ready_when_the_command_returns(cluster: Cl
     (cluster.mountpoint / "seen").write_text("at once")
     path = home / "mnt"
     path.mkdir()
-    held: set[int] = set()  # another test's new mount namespace may have copied the mount
     for _ in range(3):
         done = keelfs("mount", "-d", cluster.url, path, "--cache-dir", home / "cache")
         assert (path / "seen").read_text() == "at once"
         assert done.stdout == ""
         assert str(path) in done.stderr
-        said = keelfs("umount", path).stderr
-        held.update(map(int, re.findall(r"all data is stored; process (\d+) continues", said)))
+        keelfs("umount", path)
         assert os.listdir(path) == []
         # It waited for the process as well: nothing is left that could still be storing.
-        assert set(processes("mount", str(path))) <= held, said
+        assert not processes("mount", str(path))
 
 
 def test_a_server_in_the_background_is_ready_when_the_command_returns(home: Path) -> None:
