@@ -19,7 +19,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories, parse_free_share
 from keelfs.client.session.tls import Access, ClientTlsFiles
-from keelfs.client.session.token_source import TokenSource, token_in
+from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
 from keelfs.config import own_certificates
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
     from keelfs.client.blocks.settings import StoreLimits
     from keelfs.client.volume_url import Address
-
-TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
 
 #: The settings that the command's options give, by name. "token" is the token itself, from --token-fd.
 _overrides: Final[dict[str, Any]] = {}

@@ -123,6 +123,23 @@ async def test_a_process_that_dies_or_hangs_is_replaced(tmp_path: Path, monkeypa
             assert await mount.get() == PAYLOAD
 
 
+async def test_a_process_that_hangs_before_it_is_ready_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mount, told = Mount(tmp_path, Codec()), tmp_path / "pid"
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(tier, "_COMMAND", ("sh", "-c", f"echo $$ >{told}; exec sleep 1000"))
+            patch.setattr(tier, "_START_S", 0.2)
+            patch.setattr(tier, "_END_S", 0.2)
+            mount.processes.follow(mount.volume)
+            await until(lambda: told.exists() and told.read_text(), "the first process")
+            pid = int(told.read_text())
+            await until(lambda: _is_gone(pid), "its end")
+        await mount.ready()
+        assert await mount.get() == PAYLOAD
+    finally:
+        await mount.processes.close()
+
+
 async def test_a_process_gets_no_volume_key_and_admits_no_debugger(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a process itself can ask whether it is dumpable. This one reports when it would begin to serve."""
     program = f"""if True:

@@ -12,6 +12,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 
+TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
+
 _FORM: Final = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]+")
 _JWT_START: Final = re.compile(r"eyJ[\w-]{64}")
 

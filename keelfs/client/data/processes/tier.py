@@ -28,6 +28,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.tier import Fetch, Found, Tier
 from keelfs.client.data.processes.protocol import ANSWER, READY, REQUEST, Setup, Source
+from keelfs.client.session.token_source import TOKEN_VARIABLE
 from keelfs.objects.key_source import KEY_VARIABLE
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 
@@ -35,13 +36,14 @@ from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 _BLOCK_BYTES_MIN: Final = 512 << 10
 _CHANNELS_MAX: Final = 32  # of one process
 _PATIENCE_S: Final = 20.0
-#: A process is killed if it takes longer to answer, or to end.
+#: A process is killed if it takes longer to start, to answer, or to end.
+_START_S: Final = 120
 _ANSWER_S: Final = 30
 _END_S: Final = 10
 _RESTARTS: Final = RetryPolicy(1.0, 60.0)
 _COMMAND: Final = (sys.executable, "-P", "-m", "keelfs.client.data.processes.child")
 #: A process needs neither, and other programs of the user can read its environment while it starts.
-_WITHHELD: Final = (KEY_VARIABLE, "KEELFS_TOKEN")
+_WITHHELD: Final = (KEY_VARIABLE, TOKEN_VARIABLE)
 
 _log = get_logger(__name__)
 
@@ -207,10 +209,13 @@ class _Process:
     def start(self) -> bool:
         """Whether the process has become ready."""
         try:
+            self._control.settimeout(_START_S)
             self._control.sendall(self._setup.encode())
-            return self._control.recv(len(READY)) == READY
+            is_ready = self._control.recv(len(READY)) == READY
+            self._control.settimeout(None)
         except OSError:
             return False
+        return is_ready
 
     def await_end(self) -> None:
         with contextlib.suppress(OSError):
