@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -22,7 +23,7 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 from tests import groups
 from tests.cluster import DURABILITY, SUITE_SETTINGS, Cluster
-from tests.zygote import zygote
+from tests.zygote import REAL, zygote
 
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
@@ -47,6 +48,12 @@ def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Process 2 has every capability and no other one has any, whoever runs the tests. Real processes are asked in
     tests/fuse/test_fuse_privileges.py."""
     monkeypatch.setattr("keelfs.client.files.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
+
+
+@pytest.fixture
+def real_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`-d` and `keelfs up` start the installed program, not a fork of the zygote."""
+    monkeypatch.setenv(REAL, "1")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -80,7 +87,13 @@ def _path_of(item: pytest.Item) -> str:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if hasattr(config, "workerinput"):  # of xdist
         items.sort(key=lambda item: groups.rank_of(_path_of(item)))
+    cases: Counter[str] = Counter()
     for item in items:
+        if (sampled := item.get_closest_marker("sampled")) and not item.get_closest_marker("soak"):
+            test = item.nodeid.partition("[")[0]
+            if cases[test] % sampled.args[0]:
+                item.add_marker(pytest.mark.soak)
+            cases[test] += 1
         item.add_marker(pytest.mark.xdist_group(groups.group_of(_path_of(item), item.name)))
         if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SOAK_S))

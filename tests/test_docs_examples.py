@@ -32,7 +32,6 @@ _S3_PORT = 9000
 _UNFORKED = (
     "README.md",
     "docs/guides/mount-at-boot.md",  # links to the installed program
-    "docs/concepts/takeover.md",  # finds a process by its command line
 )
 
 #: A machine to itself. What is left running at its end is killed with it.

@@ -35,7 +35,10 @@ from tests import zygote_command
 from tests.zygote_command import OWN_NAMESPACES, SOCKET, send
 
 COMMAND_S: Final = 600.0
+#: With this variable, `-d` and `keelfs up` start the installed program. Otherwise the helper forks that too.
+REAL: Final = "KEELFS_TEST_REAL_CHILDREN"
 _REQUEST_BYTES: Final = 128 << 10
+_COMMAND_LINE_BYTES: Final = 4096  # children write their own over the helper's
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
@@ -101,7 +104,7 @@ class Zygote:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._helper = subprocess.Popen(
-                [sys.executable, "-m", "tests.zygote", str(theirs.fileno())],
+                [sys.executable, "-m", "tests.zygote", str(theirs.fileno()), " " * _COMMAND_LINE_BYTES],
                 cwd=Path(__file__).parent.parent,
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
@@ -130,10 +133,10 @@ class Zygote:
         """`keelfs ARGUMENTS` in a session of its own. `network`: the file of a network namespace, "" for this one. `streams`:
         standard input, output and error; `more`: other descriptors that it has under the same numbers. `patch`: a module
         whose patch() it calls first."""
-        namespaces = (network,) if network else ()
-        reports = send(
-            self._socket.fileno(), namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env), patch=patch
-        )
+        namespaces, requests = (network,) if network else (), self._socket.fileno()
+        if REAL not in env:
+            env, more = {**env, SOCKET: str(requests)}, (*more, requests)
+        reports = send(requests, namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env), patch=patch)
         return Child(arguments, reports)
 
     def run(
@@ -247,6 +250,9 @@ def become(request: dict[str, Any], *fds: int) -> None:
     os.environ.clear()
     os.environ.update(request["env"])
     sys.argv = ["keelfs", *request["arguments"]]
+    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])  # of the arguments, proc(5)
+    line = b"\0".join(map(os.fsencode, [sys.executable, "-m", *sys.argv]))[: end - start - 1]
+    ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)
     wanted = (0, 1, 2, *request["more"])
     free = max(*wanted, *fds) + 1
     kept = [os.dup2(fd, free + at) for at, fd in enumerate(fds)]  # so that none takes the place of another
@@ -260,11 +266,12 @@ def become(request: dict[str, Any], *fds: int) -> None:
     if patch := request.get("patch"):
         importlib.import_module(patch).patch()
     if SOCKET in os.environ:
-        fork_background_commands(request["umask"])
+        os.umask(umask := os.umask(0))
+        fork_background_commands(umask)
 
 
 def fork_background_commands(umask: int) -> None:
-    """In a command of a script: what `-d` and `keelfs up` start comes from the zygote too. tests/keelfs runs the real thing."""
+    """What `-d` and `keelfs up` start comes from the zygote too."""
 
     def start(command: list[str], *, stdout: IO[bytes], pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
         arguments, requests = command[command.index("keelfs") + 1 :], int(os.environ[SOCKET])

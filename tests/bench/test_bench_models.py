@@ -79,6 +79,7 @@ def tiny_run(home, *parts):
 
 
 @pytest.mark.fuse
+@pytest.mark.soak
 def test_the_link_delays_limits_and_counts(home):
     """Only lower bounds, which a busy machine cannot break."""
     said = tiny_run(home, "group", "--link-mbit=100")

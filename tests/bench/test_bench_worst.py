@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import pytest
+
 from bench.worst.__main__ import measure
 from bench.worst.inputs import Inputs
 from bench.worst.leader import leading
@@ -14,6 +16,7 @@ def test_every_operation_and_admin_call_has_a_row_or_a_reason():
     assert sorted(names()) == sorted([*WORST, *[name for its in WITHOUT_ROW.values() for name in its]])
 
 
+@pytest.mark.soak
 def test_a_small_trial_measures_its_rows_and_checks_the_volume(tmp_path):
     with leading(tmp_path) as leader, closing(Inputs(leader, depth=130, links=300)) as inputs:
         steps = dict(measure(inputs, ["lookup", "rmdir", "Admin.Summary"]))

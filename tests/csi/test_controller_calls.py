@@ -276,6 +276,7 @@ class Crashes:
 
 
 @pytest.mark.parametrize(("name", "then"), CRASHES)
+@pytest.mark.sampled(3)
 async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
     scene: Scene, name: str, then: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,6 +302,7 @@ async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.sampled(3)
 async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
     scene: Scene, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -331,6 +333,7 @@ async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
 
 
 @pytest.mark.parametrize("name", ["create", "restore", "expand", "delete", "snapshot", "delete a snapshot"])
+@pytest.mark.sampled(3)
 async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, name: str) -> None:
     step, start = steps(scene)[name], await scene.state()
     method, fields = step.call

@@ -355,6 +355,7 @@ def test_pages_work_without_javascript(browser, scene):
         expect(tab.page.get_by_role("button", name="Pause updates")).to_be_hidden()
 
 
+@pytest.mark.soak
 def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
     admin.open("/mirrors")
     admin.shows("This cluster has no mirrors")
@@ -370,13 +371,15 @@ def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
         admin.page.goto("about:blank")
 
 
-def test_every_page_suits_phones_screen_readers_and_the_dark(admin):
+@pytest.mark.parametrize("part", range(5))
+@pytest.mark.sampled(5)
+def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
     page, axe = admin.page, Axe()
     admin.open("/sessions")
     session = admin.rows("Sessions").first.get_by_role("link").get_attribute("href")
     paths = [session if one.path == "/session" else f"{one.path}?volume=test" for one in PAGES]
     paths = [f"{path}&search=refused" if path.startswith("/kubernetes") else path for path in paths]  # fewer rows are faster
-    for path in (*paths, "/space?volume=test&path=builds", "/quota?volume=test", "/login?code=used"):
+    for path in (*paths, "/space?volume=test&path=builds", "/quota?volume=test", "/login?code=used")[part::5]:
         page.set_viewport_size(LAPTOP)
         page.emulate_media(color_scheme="light")
         admin.open(path)

@@ -48,6 +48,7 @@ def top(cluster, here):
     return f"{cluster.address}/test/{here.name}"
 
 
+@pytest.mark.sampled(3)
 class TestAbstract(abstract.AbstractFixtures, *(one for name, one in vars(abstract).items() if name.endswith("Tests"))):
     @pytest.fixture
     def fs(self, keel):

@@ -102,6 +102,7 @@ def through_pyfuse3(module_home: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("group", [group for group in GROUPS if group != "birth"])  # those cases set a umask
+@pytest.mark.sampled(4)
 def test_the_pyfuse3_driver_differs_only_under_a_umask(through_pyfuse3: Path, local: Path, group: str) -> None:
     before = os.umask(0)
     try:

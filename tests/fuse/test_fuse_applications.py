@@ -173,6 +173,7 @@ def bench_and_crash(here: Path, home: Path, seconds: int) -> None:
 
 
 @needs_postgres
+@pytest.mark.soak
 def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, home: Path) -> None:
     bench_and_crash(here, home, 3)
 
@@ -196,6 +197,7 @@ for n in range(100000):
 """
 
 
+@pytest.mark.soak
 def test_sqlite_with_a_log_keeps_the_commits_of_four_killed_processes(here: Path) -> None:
     path = here / "data.db"
     database = sqlite3.connect(path)

@@ -454,6 +454,7 @@ def test_a_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Pa
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.soak
 def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path) -> None:
     drive(synchronous, scratch, runs=12, steps=60)
 

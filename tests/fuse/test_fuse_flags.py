@@ -163,6 +163,7 @@ def outcome(base: Path, flags: int, call: str) -> object:
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("flags", [0, IMMUTABLE, APPEND, NODUMP, IMMUTABLE | APPEND], ids=["none", "i", "a", "d", "ia"])
+@pytest.mark.sampled(3)
 def test_as_on_a_local_file_system(cluster: Cluster, here: Path, flags: int, call: str) -> None:
     local = cluster.home / f"local-{flags}-{call}"
     expected = outcome(local, flags, call)

@@ -221,6 +221,7 @@ def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base
     Fsx([here / "f", there / "f"], seed(), base, reopen=True).run(250)
 
 
+@pytest.mark.soak
 def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
     one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - ROOM // 2
     Fsx([one / "alone"], seed(), base, reopen=False).run(750)

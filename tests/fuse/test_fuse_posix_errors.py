@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 from tests.fuse.posix_cases import MEMBER, OTHER, OWNER, ROOT, Actor, Case, Entry, Outcome, differences, observe, outcome_of
 
 ACTORS = (ROOT, OWNER, MEMBER, OTHER)
@@ -216,19 +218,18 @@ def _permissions() -> Iterator[tuple[str, Shape, Sequence[str]]]:
         yield f"a new name in a directory of mode {mode:o}", Shape("d/x", (folder,), actors=ACTORS), NEW_RIGHTS
 
 
-def _sticky() -> Iterator[tuple[str, Shape, Sequence[str]]]:
+def _sticky(mode: int) -> Iterator[tuple[str, Shape, Sequence[str]]]:
     """Whose directory, whose entry."""
-    for mode in (0o1777, 0o3777):
-        for owner in (OWNER, MEMBER, ROOT):
-            folder = Entry("d", "d", mode, owner, OWNER.gid)
-            for victim in (OWNER, MEMBER, ROOT):
-                name = f"in {owner.name}'s directory of mode {mode:o}, {victim.name}'s"
-                yield f"{name} file", Shape("d/f", (folder, Entry("d/f", "f", 0o666, victim)), actors=ACTORS), STICKY_FILE
-                yield (
-                    f"{name} directory",
-                    Shape("d/e", (folder, Entry("d/e", "d", 0o777, victim)), actors=ACTORS),
-                    STICKY_FOLDER,
-                )
+    for owner in (OWNER, MEMBER, ROOT):
+        folder = Entry("d", "d", mode, owner, OWNER.gid)
+        for victim in (OWNER, MEMBER, ROOT):
+            name = f"in {owner.name}'s directory of mode {mode:o}, {victim.name}'s"
+            yield f"{name} file", Shape("d/f", (folder, Entry("d/f", "f", 0o666, victim)), actors=ACTORS), STICKY_FILE
+            yield (
+                f"{name} directory",
+                Shape("d/e", (folder, Entry("d/e", "d", 0o777, victim)), actors=ACTORS),
+                STICKY_FOLDER,
+            )
 
 
 def cases_of(calls: Iterable[str], shape: str, found: Shape) -> Iterator[Case]:
@@ -272,12 +273,17 @@ def test_every_call_on_every_shape_of_path(here: Path, home: Path) -> None:
                 assert result == said_by(call, demanded), f"{call}: {asked.name}"
 
 
-def test_modes_decide_about_files_and_directories(here: Path, home: Path) -> None:
-    compared(here, home, [one for shape, found, calls in _permissions() for one in cases_of(calls, shape, found)])
+@pytest.mark.parametrize("part", range(4))
+@pytest.mark.sampled(4)
+def test_modes_decide_about_files_and_directories(here: Path, home: Path, part: int) -> None:
+    shapes = list(_permissions())[part::4]
+    compared(here, home, [one for shape, found, calls in shapes for one in cases_of(calls, shape, found)])
 
 
-def test_sticky_directories_protect_what_is_anothers(here: Path, home: Path) -> None:
-    asked = [(one, found) for shape, found, calls in _sticky() for one in cases_of(calls, shape, found)]
+@pytest.mark.parametrize("mode", [0o1777, 0o3777], ids=oct)
+@pytest.mark.sampled(2)
+def test_sticky_directories_protect_what_is_anothers(here: Path, home: Path, mode: int) -> None:
+    asked = [(one, found) for shape, found, calls in _sticky(mode) for one in cases_of(calls, shape, found)]
     outcomes = compared(here, home, [one for one, _ in asked])
     for (one, found), outcome in zip(asked, outcomes, strict=True):
         folder, victim = found.tree

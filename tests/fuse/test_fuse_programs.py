@@ -147,6 +147,7 @@ def test_sqlite_with_four_writers(here: Path, mode: str, rows: int) -> None:
     database.close()
 
 
+@pytest.mark.soak
 def test_venv_and_pip_install_from_a_local_wheel(here: Path) -> None:
     wheel = here / "hello_keel-1.0-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
@@ -244,7 +245,7 @@ def test_an_open_file_that_is_unlinked_stays_readable(here: Path) -> None:
         assert os.fstat(file.fileno()).st_size == 3
 
 
-@pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [3000, pytest.param(100_000, marks=pytest.mark.soak)])
 def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, count: int) -> None:
     """What stays is listed, each name once, whatever goes meanwhile. The crowd is made and cleared away by a client without a
     mount, thousands at a time, since one directory of one mount takes one change at a time."""

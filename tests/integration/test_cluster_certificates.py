@@ -130,6 +130,7 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.soak
 def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()

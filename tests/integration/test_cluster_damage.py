@@ -208,6 +208,7 @@ def in_the_middle(cluster: Cluster) -> Path:
     return found[0]
 
 
+@pytest.mark.soak
 def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()

@@ -259,10 +259,12 @@ def losing(cluster: NetworkCluster, share: float, seconds: float) -> None:
     under_load(cluster, "loss", lose)
 
 
+@pytest.mark.soak
 def test_a_flapping_link_loses_nothing(net: NetworkCluster) -> None:
     flapping(net, 15)
 
 
+@pytest.mark.soak
 def test_lost_packets_lose_nothing(net: NetworkCluster) -> None:
     losing(net, 0.15, 8)
 

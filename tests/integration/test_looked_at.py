@@ -251,6 +251,7 @@ def test_every_change_shows_at_once_on_another_mount(mounts: list[Path]) -> None
     change_and_look(mounts, 0, 100)
 
 
+@pytest.mark.soak
 def test_changes_of_several_programs_show_at_once(mounts: list[Path]) -> None:
     in_parallel(mounts, range(1, 9), 80)
 

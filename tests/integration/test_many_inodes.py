@@ -71,6 +71,7 @@ def restart(home: Path, count: int) -> None:
         assert violations(home / "n1") == []
 
 
+@pytest.mark.soak
 def test_twenty_thousand_inodes(home: Path) -> None:
     restart(home, 20_000)
 

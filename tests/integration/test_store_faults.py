@@ -77,6 +77,7 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
+@pytest.mark.sampled(2)
 def test_damaged_objects_are_errors_and_never_wrong_bytes(store: Store, home: Path) -> None:
     data = noise(3 * BLOCK)
     with volume_on(store, home) as cluster:

@@ -205,6 +205,7 @@ def test_direct_io(volume: Cluster, folder: Path) -> None:
     assert reread(volume, path) == data
 
 
+@pytest.mark.sampled(2)
 def test_everything_is_there_after_a_remount_with_a_cold_cache(volume: Cluster) -> None:
     """Last: whatever the other tests have left."""
     (volume.mountpoint / "one more").write_bytes(noise(3 * BLOCK + 5))

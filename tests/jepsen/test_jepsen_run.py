@@ -42,6 +42,7 @@ def test_a_run_under_a_fault(home: Path) -> None:
     assert [path.name for path in home.iterdir()] == ["results"], "the cluster's files are gone"
 
 
+@pytest.mark.soak
 def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
     """With disks, one of which may stand still just then."""
     if reason := why_not(Plan("names", "slow-disk")):

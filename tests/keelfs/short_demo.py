@@ -6,4 +6,4 @@ from keelfs.cli.commands import demo
 
 
 def patch() -> None:
-    vars(demo)["_SKIP"] |= {"bench", "docs", "jepsen", "site", "tests"}
+    vars(demo)["_SKIP"] |= {"bench", "docs", "jepsen", "site", "tests", "admin", "csi", "fuseclient", "metaserver", "raft"}

@@ -103,6 +103,7 @@ def test_up_says_what_is_wrong(up: tuple[Path, Path], home: Path) -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.usefixtures("real_children")
 def test_a_mount_in_the_background_is_ready_when_the_command_returns(cluster: Cluster, home: Path) -> None:
     (cluster.mountpoint / "seen").write_text("at once")
     path = home / "mnt"
@@ -201,6 +202,7 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
     assert [path for path in (home / "objects").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.usefixtures("real_children")
 @pytest.mark.parametrize("patch", ["tests.keelfs.short_demo", pytest.param("", marks=pytest.mark.soak)], ids=["short", "whole"])
 def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
     home: Path, monkeypatch: pytest.MonkeyPatch, patch: str

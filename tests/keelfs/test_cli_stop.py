@@ -10,10 +10,14 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.node.local_plan import holder
 from tests.cluster import keelfs
 from tests.waiting import wait_for
+
+pytestmark = pytest.mark.usefixtures("real_children")  # `down` asks which mount is a child of `up`
 
 
 def test_up(home: Path) -> None:

@@ -176,6 +176,7 @@ def programs(site: Site) -> Iterator[list[OSError]]:
         thread.join()
 
 
+@pytest.mark.soak
 def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
     """The site ends before promtool starts: while it is scraped, it takes more CPU time than promtool does."""
 

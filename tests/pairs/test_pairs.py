@@ -99,6 +99,7 @@ def happen(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> Non
 
 
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
+@pytest.mark.sampled(2)
 def test_an_event_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
     happen(stage, event, in_use)
 

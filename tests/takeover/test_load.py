@@ -122,6 +122,7 @@ def work_while_killed(mount: Held, kills: int, halfway: Callable[[], None] = lam
 
 @pytest.mark.parametrize("kills", [4, pytest.param(100, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("durability", ["async", "sync"])
+@pytest.mark.sampled(2)
 def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, kills: int) -> None:
     with mounted(mount := Held(cluster, f"{durability}-{kills}"), "-o", durability):
         work_while_killed(mount, kills)

@@ -18,8 +18,7 @@ _HEADER: Final = """\
 
 
 def helm(*words: str) -> subprocess.CompletedProcess[str]:
-    programs.install()
-    return subprocess.run([programs.PREFIX / "bin/helm", *words], capture_output=True, text=True, check=False)
+    return subprocess.run([programs.helm(), *words], capture_output=True, text=True, check=False)
 
 
 def rendered(*settings: str) -> str:
