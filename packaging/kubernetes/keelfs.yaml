@@ -103,8 +103,7 @@ data:
         "mountMemoryLimit": "2Gi"
       },
       "priorityClassName": "system-node-critical",
-      "rules": [],
-      "topologyKeys": []
+      "rules": []
     }
 ---
 # Source: keelfs/templates/storage.yaml
@@ -143,15 +142,17 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: keelfs
 rules:
-  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
-  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
+  # What the standard sidecars require. The driver itself only lists volumes and claims, and reports the claims' health.
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, update, patch, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update, patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
-  - {apiGroups: [""], resources: [events], verbs: [create]}
-  - {apiGroups: [""], resources: [nodes], verbs: [get]}
-  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots, volumesnapshotclasses], verbs: [get, list, watch]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, patch]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [patch]}
+  - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
 ---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -203,8 +204,7 @@ metadata:
     app.kubernetes.io/instance: keelfs
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get]}
-  - {apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, delete]}
-  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
 ---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -384,8 +384,6 @@ spec:
         app.kubernetes.io/name: keelfs
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: keelfs
-      annotations:
-        keelfs.io/topology-keys: ""  # the kubelet asks only when the driver starts
     spec:
       enableServiceLinks: false
       serviceAccountName: keelfs-node
@@ -419,11 +417,31 @@ spec:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: keys, mountPath: /run/keelfs-csi}
             - {name: cache-0, mountPath: "/var/cache/keelfs"}
+        - name: registrar
+          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - --csi-address=/csi/csi.sock
+            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.keelfs.io/csi.sock
+            - --timeout=30s  # a busy node misses the default of 1s
+          securityContext:  # root owns both directories, and SELinux keeps ordinary containers from a privileged one's socket
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seLinuxOptions: {type: spc_t}
+          resources: {"requests":{"cpu":"5m","memory":"24Mi"}}
+          volumeMounts:
+            - {name: plugin, mountPath: /csi}
+            - {name: registry, mountPath: /registration}
       volumes:
         - {name: settings, configMap: {name: keelfs-node}}
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
         - {name: keys, hostPath: {path: /run/keelfs-csi, type: DirectoryOrCreate}}
         - {name: cache-0, hostPath: {path: "/var/cache/keelfs", type: DirectoryOrCreate}}
+        - {name: plugin, hostPath: {path: /var/lib/kubelet/plugins/csi.keelfs.io, type: DirectoryOrCreate}}
+        - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
 
 ---
 # Source: keelfs/templates/controller.yaml
@@ -481,6 +499,79 @@ spec:
             - controller
             - --check-interval=5m
           resources: {"requests":{"cpu":"20m","memory":"128Mi"}}
+          volumeMounts: [{name: socket, mountPath: /csi}]
+        - name: provisioner
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - --csi-address=/csi/csi.sock
+            - --leader-election
+            - --leader-election-namespace=keelfs
+            - --timeout=60s
+            - --retry-interval-max=60s
+            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
+            - --kube-api-burst=200
+            - --worker-threads=100
+            - --extra-create-metadata
+            - --controller-publish-readonly
+            - --immediate-topology=false
+          securityContext:  # the user of the socket
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources: {"requests":{"cpu":"10m","memory":"64Mi"}}
+          volumeMounts: [{name: socket, mountPath: /csi}]
+        - name: resizer
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - --csi-address=/csi/csi.sock
+            - --leader-election
+            - --leader-election-namespace=keelfs
+            - --timeout=60s
+            - --retry-interval-max=60s
+            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
+            - --kube-api-burst=200
+            - --handle-volume-inuse-error=false
+          securityContext:  # the user of the socket
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
+          volumeMounts: [{name: socket, mountPath: /csi}]
+        - name: snapshotter
+          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - --csi-address=/csi/csi.sock
+            - --leader-election
+            - --leader-election-namespace=keelfs
+            - --timeout=60s
+            - --retry-interval-max=60s
+            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
+            - --kube-api-burst=200
+            - --worker-threads=100
+            - --extra-create-metadata
+          securityContext:  # the user of the socket
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           volumeMounts: [{name: socket, mountPath: /csi}]
       volumes: [{name: socket, emptyDir: {}}]
 ---

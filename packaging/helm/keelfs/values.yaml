@@ -83,7 +83,6 @@ node:
   kubeletPort: 10250  # 0: read pods from the API server
   secrets: []  # more node-stage Secrets, as NAME or NAMESPACE/NAME, that the nodes and the webhook may read
   admissionPolicy: true  # confines each node to its own mount pods
-  registrarImage: ""  # of the standard node-driver-registrar; empty: the driver registers itself
   priorityClassName: system-node-critical  # also of the mount pods
   resources:
     requests: {cpu: 10m, memory: 128Mi}
@@ -102,9 +101,7 @@ mount:
 
 # The CSI controller plugin. It creates, expands, snapshots and deletes volumes.
 controller:
-  replicas: 2  # one of them leads
-  builtin: true  # false: put the standard provisioner, resizer and snapshotter into extraContainers
-  extraContainers: []  # they find the socket at /csi/csi.sock in the volume `socket`
+  replicas: 2  # each sidecar elects a leader
   secretsInAllNamespaces: false  # true if a class names Secrets outside this namespace
   checkInterval: 5m  # of the health of all claims
   resources:
@@ -113,10 +110,34 @@ controller:
   tolerations: []
   priorityClassName: ""
 
-snapshots:
-  # Define the VolumeSnapshot kinds, and bind snapshots. auto: unless the cluster has the standard ones. Without access to the
-  # cluster, as with `helm template`, auto means false.
-  builtin: auto
+# The standard CSI sidecars. The registrar runs beside the node plugin, the others beside the controller plugin.
+sidecars:
+  provisioner:
+    image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
+    extraArgs: []
+    resources:
+      requests: {cpu: 10m, memory: 64Mi}
+  resizer:
+    image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
+    extraArgs: []
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+  snapshotter:
+    enabled: true  # in a cluster without the snapshot CRDs, it logs errors and waits for them
+    image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
+    extraArgs: []
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+  registrar:
+    image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
+    extraArgs: []
+    resources:
+      requests: {cpu: 5m, memory: 24Mi}
 
-# Labels of nodes, such as topology.kubernetes.io/zone, for classes with `topology: first`.
+# A VolumeSnapshotClass with the name and the Secret of the StorageClass. It needs the standard snapshot controller and its CRDs.
+snapshotClass:
+  enabled: false
+  deletionPolicy: Delete
+
+# Labels of nodes, such as topology.kubernetes.io/zone, for classes with the parameter `topology`.
 topologyKeys: []

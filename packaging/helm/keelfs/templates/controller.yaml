@@ -1,4 +1,10 @@
 {{- $labels := include "keelfs.labels" (list . "controller") }}
+{{- /* The standard sidecars, with their own flags. The driver gives one namespace at most half of the provisioner's workers. */}}
+{{- $sidecars := dict "resizer" (list "--handle-volume-inuse-error=false") }}
+{{- $_ := set $sidecars "provisioner" (list "--worker-threads=100" "--extra-create-metadata" "--controller-publish-readonly" "--immediate-topology=false") }}
+{{- if .Values.sidecars.snapshotter.enabled }}
+{{- $_ = set $sidecars "snapshotter" (list "--worker-threads=100" "--extra-create-metadata") }}
+{{- end }}
 {{- with .Values.controller }}
 apiVersion: apps/v1
 kind: Deployment
@@ -33,18 +39,33 @@ spec:
             - csi
             - controller
             - --check-interval={{ .checkInterval }}
-            {{- if not .builtin }}
-            - --no-builtin
-            {{- else if include "keelfs.bindsSnapshots" $ }}
-            - --bind-snapshots
-            {{- end }}
             {{- if $.Values.topologyKeys }}
             - --topology
             {{- end }}
           resources: {{ toJson .resources }}
           volumeMounts: [{name: socket, mountPath: /csi}]
-        {{- range .extraContainers }}
-        - {{ toJson . }}
+        {{- range $name, $flags := $sidecars }}
+        {{- with get $.Values.sidecars $name }}
+        - name: {{ $name }}
+          image: {{ .image }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - --csi-address=/csi/csi.sock
+            - --leader-election
+            - --leader-election-namespace={{ $.Release.Namespace }}
+            - --timeout=60s
+            - --retry-interval-max=60s
+            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
+            - --kube-api-burst=200
+            {{- range concat $flags .extraArgs }}
+            - {{ . }}
+            {{- end }}
+          securityContext:  # the user of the socket
+            {{- include "keelfs.restricted" $ | nindent 12 }}
+          resources: {{ toJson .resources }}
+          volumeMounts: [{name: socket, mountPath: /csi}]
+        {{- end }}
         {{- end }}
       volumes: [{name: socket, emptyDir: {}}]
 ---
@@ -61,29 +82,19 @@ metadata:
   name: keelfs-controller
   labels: {{- $labels | nindent 4 }}
 rules:
-  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
-  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
+  # What the standard sidecars require. The driver itself only lists volumes and claims, and reports the claims' health.
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, update, patch, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update, patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
-  - {apiGroups: [""], resources: [events], verbs: [create]}
-  - {apiGroups: [""], resources: [nodes], verbs: [get]}
-  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots, volumesnapshotclasses], verbs: [get, list, watch]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, patch]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [patch]}
-  {{- if include "keelfs.bindsSnapshots" $ }}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [create, delete]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots/status], verbs: [patch]}
-  {{- end }}
+  - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
   {{- if .secretsInAllNamespaces }}
   - {apiGroups: [""], resources: [secrets], verbs: [get]}
-  {{- end }}
-  {{- if not .builtin }}
-  # The standard sidecars need these too.
-  - {apiGroups: [""], resources: [persistentvolumes, persistentvolumeclaims], verbs: [update, patch]}
-  - {apiGroups: [""], resources: [events], verbs: [list, watch, update, patch]}
-  - {apiGroups: [""], resources: [nodes, pods], verbs: [get, list, watch]}
-  - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes, volumeattributesclasses], verbs: [get, list, watch]}
-  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents, volumesnapshotcontents/status], verbs: [update]}
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -94,8 +105,7 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get]}
-  - {apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, delete]}
-  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
 {{- range list "ClusterRole" "Role" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

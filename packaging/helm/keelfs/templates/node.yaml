@@ -2,8 +2,7 @@
 {{- $settings := pick .Values.mount "mountOptions" "rules" "cacheDirs" }}
 {{- $_ := set $settings "parameters" (merge (dict) .Values.mount.parameters (dict "mountImage" (include "keelfs.image" .))) }}
 {{- $_ = set $settings "imagePullSecrets" .Values.image.pullSecrets }}
-{{- $_ = set $settings "priorityClassName" .Values.node.priorityClassName }}
-{{- $_ = set $settings "topologyKeys" (.Values.topologyKeys | default list) -}}
+{{- $_ = set $settings "priorityClassName" .Values.node.priorityClassName -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -28,8 +27,6 @@ spec:
   template:
     metadata:
       labels: {{- include "keelfs.labels" (list . "node") | nindent 8 }}
-      annotations:
-        keelfs.io/topology-keys: {{ join "," $settings.topologyKeys | quote }}  # the kubelet asks only when the driver starts
     spec:
       {{- include "keelfs.podDefaults" . | nindent 6 }}
       serviceAccountName: keelfs-node
@@ -53,8 +50,8 @@ spec:
             - --kubelet-host=$(NODE_IP)
             - --kubelet-port={{ . }}
             {{- end }}
-            {{- if .Values.node.registrarImage }}
-            - --external-registrar
+            {{- range .Values.topologyKeys }}
+            - --topology-key={{ . }}
             {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -70,10 +67,25 @@ spec:
             {{- range $number, $path := .Values.mount.cacheDirs }}
             - {name: cache-{{ $number }}, mountPath: {{ quote $path }}}
             {{- end }}
-        {{- with .Values.node.registrarImage }}
+        {{- with .Values.sidecars.registrar }}
         - name: registrar
-          image: {{ . }}
-          args: [--csi-address=/csi/csi.sock, --kubelet-registration-path={{ $plugin }}/csi.sock]
+          image: {{ .image }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          args:
+            - --csi-address=/csi/csi.sock
+            - --kubelet-registration-path={{ $plugin }}/csi.sock
+            - --timeout=30s  # a busy node misses the default of 1s
+            {{- range .extraArgs }}
+            - {{ . }}
+            {{- end }}
+          securityContext:  # root owns both directories, and SELinux keeps ordinary containers from a privileged one's socket
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seLinuxOptions: {type: spc_t}
+          resources: {{ toJson .resources }}
           volumeMounts:
             - {name: plugin, mountPath: /csi}
             - {name: registry, mountPath: /registration}
@@ -85,10 +97,8 @@ spec:
         {{- range $number, $path := .Values.mount.cacheDirs }}
         - {name: cache-{{ $number }}, hostPath: {path: {{ quote $path }}, type: DirectoryOrCreate}}
         {{- end }}
-        {{- if .Values.node.registrarImage }}
         - {name: plugin, hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}}
         - {name: registry, hostPath: {path: {{ .Values.node.kubeletDir }}/plugins_registry, type: Directory}}
-        {{- end }}
 {{- if and (contains "-gke" .Capabilities.KubeVersion.GitVersion) (hasPrefix "system-" .Values.node.priorityClassName) }}
 ---
 # Outside kube-system, GKE admits critical pods only if a quota covers them.
