@@ -2,6 +2,18 @@
 # Replace localhost/keelfs and s3://my-bucket, and create the namespace and the Secret as in docs/guides/kubernetes.md.
 ---
 # Source: keelfs/templates/meta.yaml
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: keelfs-meta
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
+value: 1000000000  # the highest below the system's classes
+---
+# Source: keelfs/templates/meta.yaml
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -39,7 +51,6 @@ metadata:
     app.kubernetes.io/name: keelfs
     app.kubernetes.io/component: meta
     app.kubernetes.io/instance: keelfs
-  annotations: {}
 automountServiceAccountToken: false
 ---
 # Source: keelfs/templates/node-access.yaml
@@ -62,7 +73,7 @@ metadata:
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
-    app.kubernetes.io/component: node
+    app.kubernetes.io/component: mount
     app.kubernetes.io/instance: keelfs
 automountServiceAccountToken: false
 ---
@@ -76,7 +87,6 @@ metadata:
     app.kubernetes.io/name: keelfs
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: keelfs
-  annotations: {}
 ---
 # Source: keelfs/templates/node.yaml
 apiVersion: v1
@@ -365,350 +375,506 @@ spec:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: keelfs-node
-  namespace: keelfs
   labels:
-    app.kubernetes.io/name: keelfs
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: keelfs
+    app.kubernetes.io/name: keelfs
+  name: keelfs-node
+  namespace: keelfs
 spec:
   selector:
     matchLabels:
-      app.kubernetes.io/name: keelfs
       app.kubernetes.io/component: node
-  updateStrategy:
-    rollingUpdate: {maxUnavailable: 10%}  # mounts work without it. Two pods on one node must never run at once
+      app.kubernetes.io/name: keelfs
   template:
     metadata:
+      annotations: {}
       labels:
-        app.kubernetes.io/name: keelfs
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: keelfs
+        app.kubernetes.io/name: keelfs
     spec:
-      enableServiceLinks: false
-      serviceAccountName: keelfs-node
-      priorityClassName: "system-node-critical"
-      hostPID: true  # the kernel numbers a mount's callers in the namespace of the process that has mounted
-      nodeSelector: {"kubernetes.io/os":"linux"}
-      tolerations: [{operator: Exists}]
       containers:
-        - name: node
-          image: localhost/keelfs:0.2.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          args:
-            - csi
-            - node
-            - --node=$(NODE)
-            - --settings=/etc/keelfs-node/settings.json
-            - --kubelet-dir=/var/lib/kubelet
-            - --ready-file=/dev/shm/ready
-            - --kubelet-host=$(NODE_IP)
-            - --kubelet-port=10250
-          env:
-            - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
-          startupProbe:  # until the driver has the spare descriptors, a mount dies with its pod
-            {exec: {command: [sh, -c, test -e /dev/shm/ready]}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 300}
-          securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
-          resources: {"requests":{"cpu":"10m","memory":"128Mi"}}
-          volumeMounts:
-            - {name: settings, mountPath: /etc/keelfs-node, readOnly: true}
-            - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
-            - {name: keys, mountPath: /run/keelfs-csi}
-            - {name: cache-0, mountPath: "/var/cache/keelfs"}
-        - name: registrar
-          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          args:
-            - --csi-address=/csi/csi.sock
-            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.keelfs.io/csi.sock
-            - --timeout=30s  # a busy node misses the default of 1s
-          securityContext:  # root owns both directories, and SELinux keeps ordinary containers from a privileged one's socket
-            runAsUser: 0
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seLinuxOptions: {type: spc_t}
-          resources: {"requests":{"cpu":"5m","memory":"24Mi"}}
-          volumeMounts:
-            - {name: plugin, mountPath: /csi}
-            - {name: registry, mountPath: /registration}
+      - args:
+        - csi
+        - node
+        - --node=$(NODE)
+        - --settings=/etc/keelfs-node/settings.json
+        - --kubelet-dir=/var/lib/kubelet
+        - --ready-file=/dev/shm/ready
+        - --kubelet-host=$(NODE_IP)
+        - --kubelet-port=10250
+        env:
+        - name: NODE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
+        - name: NODE_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.hostIP
+        image: localhost/keelfs:0.2.0
+        imagePullPolicy: IfNotPresent
+        name: node
+        resources:
+          requests:
+            cpu: 10m
+            memory: 128Mi
+        securityContext:
+          privileged: true
+          readOnlyRootFilesystem: true
+          runAsGroup: 0
+          runAsUser: 0
+        startupProbe:
+          exec:
+            command:
+            - sh
+            - -c
+            - test -e /dev/shm/ready
+          failureThreshold: 300
+          periodSeconds: 2
+          timeoutSeconds: 10
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /etc/keelfs-node
+          name: settings
+          readOnly: true
+        - mountPath: /var/lib/kubelet
+          mountPropagation: Bidirectional
+          name: kubelet
+        - mountPath: /run/keelfs-csi
+          name: keys
+        - mountPath: /var/cache/keelfs
+          name: cache-0
+      - args:
+        - --csi-address=/csi/csi.sock
+        - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.keelfs.io/csi.sock
+        - --timeout=30s
+        image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
+        imagePullPolicy: IfNotPresent
+        name: registrar
+        resources:
+          requests:
+            cpu: 5m
+            memory: 24Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsUser: 0
+          seLinuxOptions:
+            type: spc_t
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /csi
+          name: plugin
+        - mountPath: /registration
+          name: registry
+      enableServiceLinks: false
+      hostPID: true
+      nodeSelector:
+        kubernetes.io/os: linux
+      priorityClassName: system-node-critical
+      serviceAccountName: keelfs-node
+      tolerations:
+      - operator: Exists
       volumes:
-        - {name: settings, configMap: {name: keelfs-node}}
-        - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
-        - {name: keys, hostPath: {path: /run/keelfs-csi, type: DirectoryOrCreate}}
-        - {name: cache-0, hostPath: {path: "/var/cache/keelfs", type: DirectoryOrCreate}}
-        - {name: plugin, hostPath: {path: /var/lib/kubelet/plugins/csi.keelfs.io, type: DirectoryOrCreate}}
-        - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
+      - configMap:
+          name: keelfs-node
+        name: settings
+      - hostPath:
+          path: /var/lib/kubelet
+          type: Directory
+        name: kubelet
+      - hostPath:
+          path: /run/keelfs-csi
+          type: DirectoryOrCreate
+        name: keys
+      - hostPath:
+          path: /var/cache/keelfs
+          type: DirectoryOrCreate
+        name: cache-0
+      - hostPath:
+          path: /var/lib/kubelet/plugins/csi.keelfs.io
+          type: DirectoryOrCreate
+        name: plugin
+      - hostPath:
+          path: /var/lib/kubelet/plugins_registry
+          type: Directory
+        name: registry
+  updateStrategy:
+    rollingUpdate:
+      maxUnavailable: 10%
 
 ---
 # Source: keelfs/templates/controller.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: keelfs-controller
-  namespace: keelfs
   labels:
-    app.kubernetes.io/name: keelfs
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: keelfs
+    app.kubernetes.io/name: keelfs
+  name: keelfs-controller
+  namespace: keelfs
 spec:
   replicas: 2
   selector:
     matchLabels:
-      app.kubernetes.io/name: keelfs
       app.kubernetes.io/component: controller
+      app.kubernetes.io/name: keelfs
   template:
     metadata:
+      annotations: {}
       labels:
-        app.kubernetes.io/name: keelfs
         app.kubernetes.io/component: controller
         app.kubernetes.io/instance: keelfs
+        app.kubernetes.io/name: keelfs
     spec:
+      containers:
+      - args:
+        - csi
+        - controller
+        - --check-interval=5m
+        image: localhost/keelfs:0.2.0
+        imagePullPolicy: IfNotPresent
+        name: controller
+        resources:
+          requests:
+            cpu: 20m
+            memory: 128Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /csi
+          name: socket
+      - args:
+        - --csi-address=/csi/csi.sock
+        - --leader-election
+        - --leader-election-namespace=keelfs
+        - --timeout=60s
+        - --retry-interval-max=60s
+        - --kube-api-qps=100
+        - --kube-api-burst=200
+        - --worker-threads=100
+        - --extra-create-metadata
+        - --controller-publish-readonly
+        - --immediate-topology=false
+        image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
+        imagePullPolicy: IfNotPresent
+        name: provisioner
+        resources:
+          requests:
+            cpu: 10m
+            memory: 64Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /csi
+          name: socket
+      - args:
+        - --csi-address=/csi/csi.sock
+        - --leader-election
+        - --leader-election-namespace=keelfs
+        - --timeout=60s
+        - --retry-interval-max=60s
+        - --kube-api-qps=100
+        - --kube-api-burst=200
+        - --handle-volume-inuse-error=false
+        image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
+        imagePullPolicy: IfNotPresent
+        name: resizer
+        resources:
+          requests:
+            cpu: 10m
+            memory: 32Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /csi
+          name: socket
+      - args:
+        - --csi-address=/csi/csi.sock
+        - --leader-election
+        - --leader-election-namespace=keelfs
+        - --timeout=60s
+        - --retry-interval-max=60s
+        - --kube-api-qps=100
+        - --kube-api-burst=200
+        - --worker-threads=100
+        - --extra-create-metadata
+        image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
+        imagePullPolicy: IfNotPresent
+        name: snapshotter
+        resources:
+          requests:
+            cpu: 10m
+            memory: 32Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /csi
+          name: socket
       enableServiceLinks: false
       serviceAccountName: keelfs-controller
-      priorityClassName: ""
-      nodeSelector: {}
-      tolerations: []
       topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          matchLabelKeys: [pod-template-hash]
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: keelfs
-              app.kubernetes.io/component: controller
-      containers:
-        - name: controller
-          image: localhost/keelfs:0.2.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          args:
-            - csi
-            - controller
-            - --check-interval=5m
-          resources: {"requests":{"cpu":"20m","memory":"128Mi"}}
-          volumeMounts: [{name: socket, mountPath: /csi}]
-        - name: provisioner
-          image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          args:
-            - --csi-address=/csi/csi.sock
-            - --leader-election
-            - --leader-election-namespace=keelfs
-            - --timeout=60s
-            - --retry-interval-max=60s
-            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
-            - --kube-api-burst=200
-            - --worker-threads=100
-            - --extra-create-metadata
-            - --controller-publish-readonly
-            - --immediate-topology=false
-          securityContext:  # the user of the socket
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          resources: {"requests":{"cpu":"10m","memory":"64Mi"}}
-          volumeMounts: [{name: socket, mountPath: /csi}]
-        - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          args:
-            - --csi-address=/csi/csi.sock
-            - --leader-election
-            - --leader-election-namespace=keelfs
-            - --timeout=60s
-            - --retry-interval-max=60s
-            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
-            - --kube-api-burst=200
-            - --handle-volume-inuse-error=false
-          securityContext:  # the user of the socket
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
-          volumeMounts: [{name: socket, mountPath: /csi}]
-        - name: snapshotter
-          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          args:
-            - --csi-address=/csi/csi.sock
-            - --leader-election
-            - --leader-election-namespace=keelfs
-            - --timeout=60s
-            - --retry-interval-max=60s
-            - --kube-api-qps=100  # the default of 5 would let a burst of claims delay all others
-            - --kube-api-burst=200
-            - --worker-threads=100
-            - --extra-create-metadata
-          securityContext:  # the user of the socket
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
-          volumeMounts: [{name: socket, mountPath: /csi}]
-      volumes: [{name: socket, emptyDir: {}}]
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: controller
+            app.kubernetes.io/name: keelfs
+        matchLabelKeys:
+        - pod-template-hash
+        maxSkew: 1
+        topologyKey: kubernetes.io/hostname
+        whenUnsatisfiable: ScheduleAnyway
+      volumes:
+      - emptyDir: {}
+        name: socket
 ---
 # Source: keelfs/templates/meta.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: keelfs-meta
-  namespace: keelfs
   labels:
-    app.kubernetes.io/name: keelfs
     app.kubernetes.io/component: meta
     app.kubernetes.io/instance: keelfs
+    app.kubernetes.io/name: keelfs
+  name: keelfs-meta
+  namespace: keelfs
 spec:
-  replicas: 3
-  serviceName: keelfs-meta
-  podManagementPolicy: Parallel  # no pod is ready before a majority runs
   minReadySeconds: 10
+  podManagementPolicy: Parallel
+  replicas: 3
   selector:
     matchLabels:
-      app.kubernetes.io/name: keelfs
       app.kubernetes.io/component: meta
+      app.kubernetes.io/name: keelfs
+  serviceName: keelfs-meta
   template:
     metadata:
+      annotations:
+        kubectl.kubernetes.io/default-container: server
+        prometheus.io/port: "7423"
+        prometheus.io/scrape: "true"
       labels:
-        app.kubernetes.io/name: keelfs
         app.kubernetes.io/component: meta
         app.kubernetes.io/instance: keelfs
-      annotations: {"kubectl.kubernetes.io/default-container":"server","prometheus.io/port":"7423","prometheus.io/scrape":"true"}
+        app.kubernetes.io/name: keelfs
     spec:
-      enableServiceLinks: false
-      serviceAccountName: keelfs-meta
-      priorityClassName: ""
-      nodeSelector: {}
-      tolerations: []
-      terminationGracePeriodSeconds: 60
-      securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
       affinity:
         podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"kubernetes.io/hostname"}
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm: {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"kubernetes.io/hostname"}
-            - weight: 100
-              podAffinityTerm: {"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}},"topologyKey":"topology.kubernetes.io/zone"}
-      initContainers:
-        - name: join
-          image: localhost/keelfs:0.2.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          args:
-            - csi
-            - join
-            - $(POD)
-            - --namespace=keelfs
-            - --data=/data/node
-            - --certs=/certs
-            - --admin-secret=/admin
-            - --record=/cluster/id
-          env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-          resources: {"requests":{"cpu":"250m","memory":"512Mi"}}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: certs, mountPath: /certs}
-            - {name: admin, mountPath: /admin}
-            - {name: cluster, mountPath: /cluster}
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: meta
+                  app.kubernetes.io/name: keelfs
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: meta
+                  app.kubernetes.io/name: keelfs
+              topologyKey: topology.kubernetes.io/zone
+            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - labelSelector:
+              matchLabels:
+                app.kubernetes.io/component: meta
+                app.kubernetes.io/name: keelfs
+            topologyKey: kubernetes.io/hostname
       containers:
-        - name: server
-          image: localhost/keelfs:0.2.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          args:
-            - server
-            - --data=/data/node
-            - --metrics=0.0.0.0:7423
-            - --session-ttl=120s
-            - --delete-delay=30s
-          envFrom: [{secretRef: {name: bucket}}]
-          env:  # for commands in this container
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: KEELFS_TLS_CA, value: /certs/ca.crt}
-            - {name: KEELFS_TLS_CERT, value: /certs/$(POD).crt}
-            - {name: KEELFS_TLS_KEY, value: /certs/$(POD).key}
-          ports:
-            - {name: client, containerPort: 7420}
-            - {name: admin, containerPort: 7421}
-            - {name: peer, containerPort: 7422}
-            - {name: metrics, containerPort: 7423}
-          # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
-          startupProbe:
-            exec:
-              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.keelfs.svc,localhost --timeout 30s"]
-            periodSeconds: 2
-            timeoutSeconds: 90
-            failureThreshold: 100000
-          readinessProbe:
-            httpGet: {path: /ready, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 5
-          resources: {"requests":{"cpu":"250m","memory":"512Mi"}}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: certs, mountPath: /certs}
-            - {name: tmp, mountPath: /tmp}
-      volumes:
-        - {name: certs, secret: {secretName: keelfs-meta, defaultMode: 288}}  # 0440
-        - {name: admin, secret: {secretName: keelfs-admin, defaultMode: 288}}
-        - {name: cluster, configMap: {name: keelfs-cluster, optional: true}}
-        - {name: tmp, emptyDir: {}}
-  volumeClaimTemplates:
-    - apiVersion: v1
-      kind: PersistentVolumeClaim
-      metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
+      - args:
+        - server
+        - --data=/data/node
+        - --metrics=0.0.0.0:7423
+        - --session-ttl=120s
+        - --delete-delay=30s
+        env:
+        - name: POD
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        - name: KEELFS_TLS_CA
+          value: /certs/ca.crt
+        - name: KEELFS_TLS_CERT
+          value: /certs/$(POD).crt
+        - name: KEELFS_TLS_KEY
+          value: /certs/$(POD).key
+        envFrom:
+        - secretRef:
+            name: bucket
+        image: localhost/keelfs:0.2.0
+        imagePullPolicy: IfNotPresent
+        name: server
+        ports:
+        - containerPort: 7420
+          name: client
+        - containerPort: 7421
+          name: admin
+        - containerPort: 7422
+          name: peer
+        - containerPort: 7423
+          name: metrics
+        readinessProbe:
+          failureThreshold: 5
+          httpGet:
+            path: /ready
+            port: metrics
+          periodSeconds: 2
+          timeoutSeconds: 5
         resources:
-          requests: {storage: 20Gi}
+          requests:
+            cpu: 250m
+            memory: 512Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        startupProbe:
+          exec:
+            command:
+            - sh
+            - -c
+            - keelfs cluster promote $POD keel://keelfs-meta.keelfs.svc,localhost
+              --timeout 30s
+          failureThreshold: 100000
+          periodSeconds: 2
+          timeoutSeconds: 90
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /data
+          name: data
+        - mountPath: /certs
+          name: certs
+        - mountPath: /tmp
+          name: tmp
+      enableServiceLinks: false
+      initContainers:
+      - args:
+        - csi
+        - join
+        - $(POD)
+        - --namespace=keelfs
+        - --data=/data/node
+        - --certs=/certs
+        - --admin-secret=/admin
+        - --record=/cluster/id
+        env:
+        - name: POD
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        image: localhost/keelfs:0.2.0
+        imagePullPolicy: IfNotPresent
+        name: join
+        resources:
+          requests:
+            cpu: 250m
+            memory: 512Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /data
+          name: data
+        - mountPath: /certs
+          name: certs
+        - mountPath: /admin
+          name: admin
+        - mountPath: /cluster
+          name: cluster
+      priorityClassName: keelfs-meta
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+      serviceAccountName: keelfs-meta
+      terminationGracePeriodSeconds: 60
+      volumes:
+      - name: certs
+        secret:
+          defaultMode: 288
+          secretName: keelfs-meta
+      - name: admin
+        secret:
+          defaultMode: 288
+          secretName: keelfs-admin
+      - configMap:
+          name: keelfs-cluster
+          optional: true
+        name: cluster
+      - emptyDir: {}
+        name: tmp
+  volumeClaimTemplates:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
+      name: data
+    spec:
+      accessModes:
+      - ReadWriteOnce
+      resources:
+        requests:
+          storage: 20Gi
 
 ---
 # Source: keelfs/templates/setup.yaml
@@ -716,7 +882,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-21ac9102
+  name: keelfs-setup-7ab42cf2
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
@@ -726,46 +892,56 @@ spec:
   backoffLimit: 1000
   template:
     metadata:
+      annotations: {}
       labels:
-        app.kubernetes.io/name: keelfs
         app.kubernetes.io/component: setup
         app.kubernetes.io/instance: keelfs
+        app.kubernetes.io/name: keelfs
     spec:
-      enableServiceLinks: false
-      serviceAccountName: keelfs-setup
-      restartPolicy: OnFailure
-      nodeSelector: {}
-      tolerations: []
       containers:
-        - name: setup
-          image: localhost/keelfs:0.2.0
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          args:
-            - csi
-            - setup
-            - --replicas=3
-            - --days=365
-            - "--volume=main"
-            - "--store=s3://my-bucket"
-            - "--data-access=presigned"
-            - "--backup-interval=1h"
-            - "--backups=24"
-          envFrom: [{secretRef: {name: bucket}}]
-          resources:
-            requests: {cpu: 50m, memory: 128Mi}
-          volumeMounts:
-            - {name: tmp, mountPath: /tmp}
+      - args:
+        - csi
+        - setup
+        - --replicas=3
+        - --days=365
+        - --volume=main
+        - --store=s3://my-bucket
+        - --data-access=presigned
+        - --backup-interval=1h
+        - --backups=24
+        envFrom:
+        - secretRef:
+            name: bucket
+        image: localhost/keelfs:0.2.0
+        imagePullPolicy: IfNotPresent
+        name: setup
+        resources:
+          requests:
+            cpu: 50m
+            memory: 128Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsGroup: 65532
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile:
+            type: RuntimeDefault
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /tmp
+          name: tmp
+      enableServiceLinks: false
+      priorityClassName: ""
+      restartPolicy: OnFailure
+      serviceAccountName: keelfs-setup
       volumes:
-        - {name: tmp, emptyDir: {medium: Memory}}
+      - emptyDir:
+          medium: Memory
+        name: tmp
 ---
 # Source: keelfs/templates/setup.yaml
 apiVersion: batch/v1
@@ -786,41 +962,51 @@ spec:
       backoffLimit: 1000
       template:
         metadata:
+          annotations: {}
           labels:
-            app.kubernetes.io/name: keelfs
             app.kubernetes.io/component: setup
             app.kubernetes.io/instance: keelfs
+            app.kubernetes.io/name: keelfs
         spec:
-          enableServiceLinks: false
-          serviceAccountName: keelfs-setup
-          restartPolicy: OnFailure
-          nodeSelector: {}
-          tolerations: []
           containers:
-            - name: setup
-              image: localhost/keelfs:0.2.0
-              imagePullPolicy: IfNotPresent
-              terminationMessagePolicy: FallbackToLogsOnError
-              securityContext:
-                runAsNonRoot: true
-                runAsUser: 65532
-                runAsGroup: 65532
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: {drop: [ALL]}
-                seccompProfile: {type: RuntimeDefault}
-              args:
-                - csi
-                - setup
-                - --replicas=3
-                - --days=365
-              envFrom: [{secretRef: {name: bucket}}]
-              resources:
-                requests: {cpu: 50m, memory: 128Mi}
-              volumeMounts:
-                - {name: tmp, mountPath: /tmp}
+          - args:
+            - csi
+            - setup
+            - --replicas=3
+            - --days=365
+            envFrom:
+            - secretRef:
+                name: bucket
+            image: localhost/keelfs:0.2.0
+            imagePullPolicy: IfNotPresent
+            name: setup
+            resources:
+              requests:
+                cpu: 50m
+                memory: 128Mi
+            securityContext:
+              allowPrivilegeEscalation: false
+              capabilities:
+                drop:
+                - ALL
+              readOnlyRootFilesystem: true
+              runAsGroup: 65532
+              runAsNonRoot: true
+              runAsUser: 65532
+              seccompProfile:
+                type: RuntimeDefault
+            terminationMessagePolicy: FallbackToLogsOnError
+            volumeMounts:
+            - mountPath: /tmp
+              name: tmp
+          enableServiceLinks: false
+          priorityClassName: ""
+          restartPolicy: OnFailure
+          serviceAccountName: keelfs-setup
           volumes:
-            - {name: tmp, emptyDir: {medium: Memory}}
+          - emptyDir:
+              medium: Memory
+            name: tmp
 
 ---
 # Source: keelfs/templates/storage.yaml

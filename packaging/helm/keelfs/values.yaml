@@ -11,6 +11,26 @@ store:
   url: ""  # s3://BUCKET/PREFIX?endpoint=URL&region=NAME, gs://BUCKET or az://CONTAINER?account=NAME; required with meta.enabled
   secret: ""  # a Secret with the bucket's keys, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; empty: the pods have a role
 
+# Options of all pods. meta, controller, node, mount, webhook, dashboard and gateway take the same keys, for their own pods.
+# There, maps and lists add to these, and other values replace them.
+pods:
+  podLabels: {}
+  podAnnotations: {}
+  serviceAccountAnnotations: {}  # for a workload identity
+  env: []
+  volumes: []
+  volumeMounts: []
+  caBundle: ""  # a ConfigMap whose ca.crt has the authorities of the store and the proxy
+  proxy:  # for the store
+    url: ""  # http://HOST:PORT
+    except: []  # hosts and domains
+  hostNetwork: false
+  # These four do not apply to node and mount, which must run wherever applications run.
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
+  priorityClassName: ""
+
 # The metadata cluster. Switch it off if yours runs elsewhere, and create the Secret that storageClass.secret names.
 meta:
   enabled: true
@@ -26,13 +46,7 @@ meta:
   extraArgs: []  # more options of `keelfs server`
   resources:
     requests: {cpu: 250m, memory: 512Mi}
-  nodeSelector: {}
-  tolerations: []
-  priorityClassName: ""
-  serviceAccountAnnotations: {}  # for a role with access to the bucket
-  podAnnotations:
-    prometheus.io/scrape: "true"
-    prometheus.io/port: "7423"
+  priorityClassName: keelfs-meta  # the chart creates this one
 
 # Sidecars, for nodes without the CSI node plugin.
 webhook:
@@ -42,8 +56,6 @@ webhook:
   defaults: {}  # mount settings for classes that lack them, such as mountMemoryLimit
   resources:
     requests: {cpu: 50m, memory: 128Mi}
-  nodeSelector: {}
-  tolerations: []
 
 dashboard:
   enabled: false
@@ -52,8 +64,6 @@ dashboard:
   allowActions: false
   resources:
     requests: {cpu: 50m, memory: 192Mi}
-  nodeSelector: {}
-  tolerations: []
 
 # The first volume.
 volume:
@@ -86,7 +96,7 @@ node:
   priorityClassName: system-node-critical  # also of the mount pods
   resources:
     requests: {cpu: 10m, memory: 128Mi}
-  nodeSelector: {}
+  tolerations: [{operator: Exists}]
 
 # Mount pods. A change of their image, resources or cache reaches running mounts.
 mount:
@@ -106,9 +116,6 @@ controller:
   checkInterval: 5m  # of the health of all claims
   resources:
     requests: {cpu: 20m, memory: 128Mi}
-  nodeSelector: {}
-  tolerations: []
-  priorityClassName: ""
 
 # The standard CSI sidecars. The registrar runs beside the node plugin, the others beside the controller plugin.
 sidecars:

@@ -2,7 +2,7 @@
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* These two take (list . "COMPONENT"). */}}
+{{/* These three take (list . "COMPONENT"). */}}
 {{- define "keelfs.selector" -}}
 app.kubernetes.io/name: keelfs
 app.kubernetes.io/component: {{ index . 1 }}
@@ -13,15 +13,10 @@ app.kubernetes.io/component: {{ index . 1 }}
 app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{- end }}
 
-{{/* For every pod's spec. Service links would be variables that begin with KEELFS_, like the settings. */}}
-{{- define "keelfs.podDefaults" -}}
-enableServiceLinks: false
-{{- with .Values.image.pullSecrets }}
-imagePullSecrets:
-  {{- range . }}
-  - name: {{ . }}
-  {{- end }}
-{{- end }}
+{{- define "keelfs.metadata" -}}
+name: keelfs-{{ last . }}
+namespace: {{ (first .).Release.Namespace }}
+labels: {{- include "keelfs.labels" . | nindent 2 }}
 {{- end }}
 
 {{/* The fields of a container's securityContext that the Pod Security Standard "restricted" asks for. */}}

@@ -1,4 +1,4 @@
-{{- $labels := include "keelfs.labels" (list . "controller") }}
+{{- define "keelfs.controller" }}
 {{- /* The standard sidecars, with their own flags. The driver gives one namespace at most half of the provisioner's workers. */}}
 {{- $sidecars := dict "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- $_ := set $sidecars "provisioner" (list "--worker-threads=100" "--extra-create-metadata" "--controller-publish-readonly" "--immediate-topology=false") }}
@@ -8,23 +8,11 @@
 {{- with .Values.controller }}
 apiVersion: apps/v1
 kind: Deployment
-metadata:
-  name: keelfs-controller
-  namespace: {{ $.Release.Namespace }}
-  labels: {{- $labels | nindent 4 }}
 spec:
   replicas: {{ .replicas }}
-  selector:
-    matchLabels: {{- include "keelfs.selector" (list $ "controller") | nindent 6 }}
   template:
-    metadata:
-      labels: {{- $labels | nindent 8 }}
     spec:
-      {{- include "keelfs.podDefaults" $ | nindent 6 }}
       serviceAccountName: keelfs-controller
-      priorityClassName: {{ quote .priorityClassName }}
-      nodeSelector: {{ toJson .nodeSelector }}
-      tolerations: {{ toJson .tolerations }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -68,13 +56,14 @@ spec:
         {{- end }}
         {{- end }}
       volumes: [{name: socket, emptyDir: {}}]
+{{- end }}
+{{- end }}
+
+{{- $labels := include "keelfs.labels" (list . "controller") }}
+{{- with .Values.controller }}
+{{ include "keelfs.workload" (list $ "controller") }}
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: keelfs-controller
-  namespace: {{ $.Release.Namespace }}
-  labels: {{- $labels | nindent 4 }}
+{{ include "keelfs.serviceAccount" (list $ "controller") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

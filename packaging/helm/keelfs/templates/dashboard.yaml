@@ -1,11 +1,6 @@
 {{- if .Values.dashboard.enabled }}
 {{- $dashboard := .Values.dashboard }}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: keelfs-dashboard
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "dashboard") | nindent 4 }}
+{{ include "keelfs.serviceAccount" (list . "dashboard") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -25,24 +20,31 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keelfs-d
 subjects:
   - {kind: ServiceAccount, name: keelfs-dashboard, namespace: {{ .Release.Namespace }}}
 ---
-apiVersion: apps/v1
-kind: Deployment
+{{ include "keelfs.workload" (list . "dashboard") }}
+{{- if $dashboard.httpsSecret }}
+---
+apiVersion: v1
+kind: Service
 metadata:
   name: keelfs-dashboard
   namespace: {{ .Release.Namespace }}
   labels: {{- include "keelfs.labels" (list . "dashboard") | nindent 4 }}
 spec:
+  selector: {{- include "keelfs.selector" (list . "dashboard") | nindent 4 }}
+  ports:
+    - {name: https, port: 443, targetPort: 7430}
+{{- end }}
+{{- end }}
+
+{{- define "keelfs.dashboard" }}
+{{- $dashboard := .Values.dashboard }}
+apiVersion: apps/v1
+kind: Deployment
+spec:
   replicas: 1  # logins are in its memory
-  selector:
-    matchLabels: {{- include "keelfs.selector" (list . "dashboard") | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "keelfs.labels" (list . "dashboard") | nindent 8 }}
     spec:
-      {{- include "keelfs.podDefaults" . | nindent 6 }}
       serviceAccountName: keelfs-dashboard
-      nodeSelector: {{ toJson $dashboard.nodeSelector }}
-      tolerations: {{ toJson $dashboard.tolerations }}
       containers:
         - name: dashboard
           {{- include "keelfs.container" . | nindent 10 }}
@@ -78,17 +80,4 @@ spec:
         {{- with $dashboard.httpsSecret }}
         - {name: https, secret: {secretName: {{ . }}}}
         {{- end }}
-{{- if $dashboard.httpsSecret }}
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: keelfs-dashboard
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "dashboard") | nindent 4 }}
-spec:
-  selector: {{- include "keelfs.selector" (list . "dashboard") | nindent 4 }}
-  ports:
-    - {name: https, port: 443, targetPort: 7430}
-{{- end }}
 {{- end }}

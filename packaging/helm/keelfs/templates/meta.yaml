@@ -3,14 +3,18 @@
 {{- if and .Values.storageClass.enabled (eq ($meta.storage.className | default (ternary .Values.storageClass.name "" .Values.storageClass.isDefault)) .Values.storageClass.name) }}
 {{- fail "KeelFS cannot keep its metadata on KeelFS: set meta.storage.className to a class of local or block storage" }}
 {{- end }}
-apiVersion: v1
-kind: ServiceAccount
+{{ include "keelfs.serviceAccount" (list . "meta") }}
+automountServiceAccountToken: false
+{{- if eq (toString $meta.priorityClassName) "keelfs-meta" }}
+---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
 metadata:
   name: keelfs-meta
-  namespace: {{ .Release.Namespace }}
   labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
-  annotations: {{ toJson $meta.serviceAccountAnnotations }}
-automountServiceAccountToken: false
+description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
+value: 1000000000  # the highest below the system's classes
+{{- end }}
 ---
 # Any pod that is ready.
 apiVersion: v1
@@ -57,32 +61,23 @@ spec:
     matchLabels: {{- include "keelfs.selector" (list . "meta") | nindent 6 }}
 {{- end }}
 ---
+{{ include "keelfs.workload" (list . "meta") }}
+{{- end }}
+
+{{- define "keelfs.meta" }}
+{{- $meta := .Values.meta }}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: keelfs-meta
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
 spec:
   replicas: {{ $meta.replicas }}
   serviceName: keelfs-meta
   podManagementPolicy: Parallel  # no pod is ready before a majority runs
   minReadySeconds: {{ $meta.minReadySeconds }}
-  selector:
-    matchLabels: {{- include "keelfs.selector" (list . "meta") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "keelfs.labels" (list . "meta") | nindent 8 }}
-        {{- if hasKey $meta.serviceAccountAnnotations "azure.workload.identity/client-id" }}
-        azure.workload.identity/use: "true"
-        {{- end }}
-      annotations: {{ toJson (merge (dict "kubectl.kubernetes.io/default-container" "server") $meta.podAnnotations) }}
+      annotations: {kubectl.kubernetes.io/default-container: server, prometheus.io/scrape: "true", prometheus.io/port: "7423"}
     spec:
-      {{- include "keelfs.podDefaults" . | nindent 6 }}
       serviceAccountName: keelfs-meta
-      priorityClassName: {{ quote $meta.priorityClassName }}
-      nodeSelector: {{ toJson $meta.nodeSelector }}
-      tolerations: {{ toJson $meta.tolerations }}
       terminationGracePeriodSeconds: 60
       securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
       affinity:

@@ -1,19 +1,9 @@
 {{- $labels := include "keelfs.labels" (list . "node") }}
 {{- $subjects := list (dict "kind" "ServiceAccount" "name" "keelfs-node" "namespace" .Release.Namespace) | toJson -}}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: keelfs-node
-  namespace: {{ .Release.Namespace }}
-  labels: {{- $labels | nindent 4 }}
+{{ include "keelfs.serviceAccount" (list . "node") }}
 ---
 # Mount pods have no rights.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: keelfs-mount
-  namespace: {{ .Release.Namespace }}
-  labels: {{- $labels | nindent 4 }}
+{{ include "keelfs.serviceAccount" (list . "mount") }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1

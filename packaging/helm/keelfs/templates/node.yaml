@@ -1,4 +1,3 @@
-{{- $plugin := printf "%s/plugins/csi.keelfs.io" .Values.node.kubeletDir }}
 {{- $settings := pick .Values.mount "mountOptions" "rules" "cacheDirs" }}
 {{- $_ := set $settings "parameters" (merge (dict) .Values.mount.parameters (dict "mountImage" (include "keelfs.image" .))) }}
 {{- $_ = set $settings "imagePullSecrets" .Values.image.pullSecrets }}
@@ -13,27 +12,18 @@ data:
   settings.json: |
     {{- toPrettyJson $settings | nindent 4 }}
 ---
+{{- define "keelfs.node" }}
+{{- $plugin := printf "%s/plugins/csi.keelfs.io" .Values.node.kubeletDir }}
 apiVersion: apps/v1
 kind: DaemonSet
-metadata:
-  name: keelfs-node
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "node") | nindent 4 }}
 spec:
-  selector:
-    matchLabels: {{- include "keelfs.selector" (list . "node") | nindent 6 }}
   updateStrategy:
     rollingUpdate: {maxUnavailable: 10%}  # mounts work without it. Two pods on one node must never run at once
   template:
-    metadata:
-      labels: {{- include "keelfs.labels" (list . "node") | nindent 8 }}
     spec:
-      {{- include "keelfs.podDefaults" . | nindent 6 }}
       serviceAccountName: keelfs-node
-      priorityClassName: {{ quote .Values.node.priorityClassName }}
       hostPID: true  # the kernel numbers a mount's callers in the namespace of the process that has mounted
-      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.node.nodeSelector | toJson }}
-      tolerations: [{operator: Exists}]
+      nodeSelector: {kubernetes.io/os: linux}
       containers:
         - name: node
           image: {{ include "keelfs.image" . }}
@@ -99,6 +89,8 @@ spec:
         {{- end }}
         - {name: plugin, hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}}
         - {name: registry, hostPath: {path: {{ .Values.node.kubeletDir }}/plugins_registry, type: Directory}}
+{{- end }}
+{{ include "keelfs.workload" (list . "node") }}
 {{- if and (contains "-gke" .Capabilities.KubeVersion.GitVersion) (hasPrefix "system-" .Values.node.priorityClassName) }}
 ---
 # Outside kube-system, GKE admits critical pods only if a quota covers them.

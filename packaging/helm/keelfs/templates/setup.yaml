@@ -1,52 +1,44 @@
-{{- define "keelfs.setupJob" -}}
+{{- define "keelfs.setupPod" -}}
 {{- $ := first . }}
-backoffLimit: 1000
-template:
-  metadata:
-    labels: {{- include "keelfs.labels" (list $ "setup") | nindent 6 }}
-      {{- if hasKey $.Values.meta.serviceAccountAnnotations "azure.workload.identity/client-id" }}
-      azure.workload.identity/use: "true"
-      {{- end }}
-  spec:
-    {{- include "keelfs.podDefaults" $ | nindent 4 }}
-    serviceAccountName: keelfs-setup
-    restartPolicy: OnFailure
-    nodeSelector: {{ toJson $.Values.meta.nodeSelector }}
-    tolerations: {{ toJson $.Values.meta.tolerations }}
-    containers:
-      - name: setup
-        {{- include "keelfs.container" $ | nindent 8 }}
-        args:
-          - csi
-          - setup
-          - --replicas={{ $.Values.meta.replicas }}
-          - --days={{ $.Values.certificates.days }}
-          {{- range $.Values.certificates.clients }}
-          - --client={{ . }}
-          {{- end }}
-          {{- if $.Values.dashboard.enabled }}
-          - --operator=dashboard
-          {{- end }}
-          {{- range rest . }}
-          - {{ quote . }}
-          {{- end }}
-        {{- include "keelfs.bucketKeys" $ | nindent 8 }}
-        resources:
-          requests: {cpu: 50m, memory: 128Mi}
-        volumeMounts:
-          - {name: tmp, mountPath: /tmp}
-    volumes:
-      - {name: tmp, emptyDir: {medium: Memory}}
+spec:
+  serviceAccountName: keelfs-setup
+  priorityClassName: ""  # that of the metadata pods would evict applications
+  restartPolicy: OnFailure
+  containers:
+    - name: setup
+      {{- include "keelfs.container" $ | nindent 6 }}
+      args:
+        - csi
+        - setup
+        - --replicas={{ $.Values.meta.replicas }}
+        - --days={{ $.Values.certificates.days }}
+        {{- range $.Values.certificates.clients }}
+        - --client={{ . }}
+        {{- end }}
+        {{- if $.Values.dashboard.enabled }}
+        - --operator=dashboard
+        {{- end }}
+        {{- range rest . }}
+        - {{ quote . }}
+        {{- end }}
+      {{- include "keelfs.bucketKeys" $ | nindent 6 }}
+      resources:
+        requests: {cpu: 50m, memory: 128Mi}
+      volumeMounts:
+        - {name: tmp, mountPath: /tmp}
+  volumes:
+    - {name: tmp, emptyDir: {medium: Memory}}
+{{- end }}
+
+{{/* Takes (list . "ARGUMENT"...). */}}
+{{- define "keelfs.setupJob" -}}
+{{- $pod := include "keelfs.setupPod" . | fromYaml }}
+{{- include "keelfs.addOptions" (list (first .) "setup" $pod) }}
+{{- dict "backoffLimit" 1000 "template" $pod | toYaml }}
 {{- end }}
 
 {{- if .Values.meta.enabled }}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: keelfs-setup
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "setup") | nindent 4 }}
-  annotations: {{ toJson .Values.meta.serviceAccountAnnotations }}
+{{ include "keelfs.serviceAccount" (list . "setup") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -1,10 +1,5 @@
 {{- if .Values.webhook.enabled }}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: keelfs-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
+{{ include "keelfs.serviceAccount" (list . "webhook") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -54,24 +54,31 @@ spec:
   ports:
     - {name: https, port: 443, targetPort: https}
 ---
-apiVersion: apps/v1
-kind: Deployment
+{{ include "keelfs.workload" (list . "webhook") }}
+{{- if gt (int $webhook.replicas) 1 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
 metadata:
   name: keelfs-webhook
   namespace: {{ .Release.Namespace }}
   labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
 spec:
-  replicas: {{ $webhook.replicas }}
+  maxUnavailable: 1
   selector:
     matchLabels: {{- include "keelfs.selector" (list . "webhook") | nindent 6 }}
+{{- end }}
+{{- end }}
+
+{{- define "keelfs.webhook" }}
+{{- $webhook := .Values.webhook }}
+apiVersion: apps/v1
+kind: Deployment
+spec:
+  replicas: {{ $webhook.replicas }}
   template:
-    metadata:
-      labels: {{- include "keelfs.labels" (list . "webhook") | nindent 8 }}
     spec:
-      {{- include "keelfs.podDefaults" . | nindent 6 }}
       serviceAccountName: keelfs-webhook
-      nodeSelector: {{ toJson $webhook.nodeSelector }}
-      tolerations: {{ toJson $webhook.tolerations }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -104,17 +111,4 @@ spec:
           lifecycle:
             preStop: {exec: {command: [sleep, "3"]}}  # until the API servers have stopped calling this pod
           resources: {{ toJson $webhook.resources }}
-{{- if gt (int $webhook.replicas) 1 }}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: keelfs-webhook
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keelfs.labels" (list . "webhook") | nindent 4 }}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {{- include "keelfs.selector" (list . "webhook") | nindent 6 }}
-{{- end }}
 {{- end }}
