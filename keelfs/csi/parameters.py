@@ -23,7 +23,7 @@ PLACEHOLDER: Final = re.compile(r"\$\{([^}]*)\}")
 #: One name in a path that the controller makes. It cannot begin with a dot, as the controller's own directory does.
 PLAIN_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,254}"
 
-_QUANTITY: Final = r"(\d{1,20}(?:\.\d{1,9})?)(?:([KMGTPE]i|[mkMGTPE])|[eE](\d{1,2}))?"
+_QUANTITY: Final = r"(\d{1,20}(?:\.\d{1,9})?)(?:([KMGTPE]i|[mkMGTPE])|[eE](-?\d{1,2}))?"
 _UNITS: Final = {"m": Fraction(1, 1000)} | {unit: Fraction(1000**power) for power, unit in enumerate("kMGTPE", 1)}
 _UNITS.update({f"{unit}i": Fraction(1024**power) for power, unit in enumerate("KMGTPE", 1)})
 _PATH_BYTES_MAX: Final = 4095
@@ -31,12 +31,12 @@ _NAME_BYTES_MAX: Final = 255
 _ID_MAX: Final = 2**32 - 2
 
 
-def quantity(text: str) -> int:
-    """A Kubernetes quantity such as `10Gi` or `1G`, rounded up. Raises ClientError."""
+def quantity(text: str, scale: int = 1) -> int:
+    """A Kubernetes quantity such as `10Gi` or `1G`, times `scale`, rounded up. Raises ClientError."""
     found = re.fullmatch(_QUANTITY, text)
     if found is None:
         raise ClientError(f"{text[:40]!r} is not a quantity; write for example 10Gi", exit_code=ExitCode.USAGE)
-    return math.ceil(Fraction(f"{found[1]}e{found[3] or 0}") * _UNITS.get(found[2], 1))
+    return math.ceil(Fraction(f"{found[1]}e{found[3] or 0}") * _UNITS.get(found[2], 1) * scale)
 
 
 def _like(pattern: str, advice: str) -> AfterValidator:

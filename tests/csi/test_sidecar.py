@@ -26,7 +26,7 @@ from tests.csi.objects import bound, claim, made, pod, storage_class
 from tests.csi.stored_api import stored_api
 from tests.waiting import wait_for
 
-TEMPLATE = Template("keelfs:1", "IfNotPresent", {"mountCpuLimit": "2"})
+TEMPLATE = Template("keelfs:1", "IfNotPresent", {"mountImage": "default:3"})
 ASKS = {"labels": {layout.WANTED: "true"}}
 TTL_S = 3600
 
@@ -111,10 +111,88 @@ async def test_read_only_claims_get_a_read_only_token_and_read_only_mounts_no_wr
 
 
 async def test_the_class_chooses_the_image_and_resources_but_not_those_of_the_mounter(server, api):
-    server.put(*bound("data", mountImage="other:2", mountMemoryRequest="4Gi"))
+    assert containers(await admitted(api, pod("app", "data")))["keelfs-fs-data"]["image"] == "default:3"
+    server.put(*bound("data", mountImage="other:2", mountCpuLimit="2", mountMemoryRequest="4Gi"))
     found = containers(await admitted(api, pod("app", "data")))
     assert [found[name]["image"] for name in ("keelfs-fs-data", "keelfs-mounter")] == ["other:2", "keelfs:1"]
     assert found["keelfs-fs-data"]["resources"]["limits"] == {"cpu": "2", "memory": "4Gi"}
+
+
+def sized(**resources):
+    given = pod("app", "data")
+    given["spec"]["containers"][0]["resources"] = resources
+    return given
+
+
+def amounts(found, name):
+    """The request and the limit of the claim's sidecar, and of the mounter."""
+    sidecars = found["spec"]["initContainers"]
+    assert sidecars[0]["resources"] == sidecars[2]["resources"]
+    return [one["resources"][side].get(name) for one in sidecars[1:3] for side in ("requests", "limits")]
+
+
+@pytest.mark.parametrize(
+    ("requests", "limits", "cpu", "memory"),
+    [
+        ({}, {}, ["100m", None, "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
+        ({"cpu": "2"}, {}, ["500m", None, "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
+        ({"cpu": "1"}, {"cpu": "8", "memory": "1Gi"}, ["250m", "2", "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
+        ({"cpu": "1000m"}, {"cpu": "1", "memory": "1Gi"}, ["500m", "500m", "200m", "200m"], ["1Gi", "1Gi", "128Mi", "128Mi"]),
+        ({}, {"cpu": "64", "memory": "1Ti"}, ["900m", "900m", "200m", "200m"], ["1Gi", "1Gi", "128Mi", "128Mi"]),
+    ],
+    ids=["nothing", "a busy application", "a quota on limits", "Guaranteed", "many cores"],
+)
+async def test_sidecars_follow_the_resources_of_the_application(api, requests, limits, cpu, memory):
+    found = await admitted(api, given := sized(requests=requests, limits=limits))
+    assert (amounts(found, "cpu"), amounts(found, "memory")) == (cpu, memory)
+    assert found["spec"]["containers"][0]["resources"] == given["spec"]["containers"][0]["resources"]
+
+
+async def test_sidecars_fit_all_limit_ranges_for_containers(server, api):
+    first = {"type": "Container", "min": {"cpu": "300m"}, "max": {"cpu": "1"}, "maxLimitRequestRatio": {"memory": "1500m"}}
+    second = [{"type": "Container", "max": {"cpu": "4", "memory": "768Mi"}}, {"type": "Pod", "min": {"memory": "2Gi"}}]
+    server.put(
+        made("LimitRange", "a", "team", spec={"limits": [first]}), made("LimitRange", "b", "team", spec={"limits": second})
+    )
+    found = await admitted(api, sized(requests={"cpu": "300m"}, limits={"cpu": "3", "memory": "700Mi"}))
+    assert amounts(found, "cpu") == ["300m", "1", "300m", "500m"]
+    assert amounts(found, "memory") == ["512Mi", "768Mi", "89478486", "128Mi"]
+    found = await admitted(api, sized(limits={"cpu": "1", "memory": "700Mi"}))
+    assert (amounts(found, "cpu"), amounts(found, "memory")) == (["500m"] * 2 + ["300m"] * 2, ["768Mi"] * 2 + ["128Mi"] * 2)
+
+
+async def test_limit_ranges_that_cannot_be_read_cost_only_a_warning(api, monkeypatch):
+    monkeypatch.setattr(admission, "_LIMIT_RANGES_S", 0)
+    response = await review(api, pod("app", "data", **ASKS))
+    assert ("patch" in response, "LimitRanges" in response["warnings"][0]) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("own", "requests", "limits", "main"),
+    [
+        (
+            {"limits": {"cpu": "2", "memory": "1Gi"}},
+            {"cpu": "3", "memory": "2176Mi"},
+            {"cpu": "3", "memory": "2176Mi"},
+            ["2", "2"],
+        ),
+        ({"requests": {"cpu": "1"}, "limits": {"cpu": "4"}}, {"cpu": "1300m"}, {"cpu": "6500m"}, ["1", "4"]),
+        ({"requests": {"memory": "1Gi"}}, {"memory": "1344Mi"}, None, [None, None]),
+    ],
+    ids=["Guaranteed", "Burstable", "no limit"],
+)
+async def test_pod_level_resources_grow_once_and_the_application_cannot_take_the_addition(api, own, requests, limits, main):
+    given = pod("app", "data")
+    given["spec"]["resources"] = own
+    spec = (found := await admitted(api, given))["spec"]
+    assert (spec["resources"]["requests"], spec["resources"].get("limits")) == (requests, limits)
+    assert [spec["containers"][0].get("resources", {}).get(side, {}).get("cpu") for side in ("requests", "limits")] == main
+    assert await admitted(api, found) == found
+
+
+async def test_the_cache_does_not_count_against_the_applications_limit_of_ephemeral_storage(api):
+    assert amounts(await admitted(api, sized(limits={"ephemeral-storage": "1Gi"})), "ephemeral-storage")[:2] == ["1152Mi"] * 2
+    assert amounts(await admitted(api, sized()), "ephemeral-storage") == [None] * 4
 
 
 async def test_pods_without_names_get_different_secrets_for_their_ephemeral_volumes(server, api):

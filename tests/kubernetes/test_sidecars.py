@@ -87,6 +87,40 @@ def test_a_job_sees_its_claim_first_stores_everything_and_leaves_nothing(kuberne
     eventually(lambda: not mounts_of(kubernetes, ended), "the end of the pod's mounts")
 
 
+def test_sidecars_pass_a_quota_and_a_limit_range_and_a_guaranteed_pod_stays_guaranteed(team):
+    def tried(main, **more):
+        spec = {
+            "containers": [container("main", "true") | {"resources": main}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+        }
+        body = {"metadata": {"name": "dry", "labels": ASKS}, "spec": spec | more}
+        found = team.api.call("POST", team.api.path("pod", team.name) + "?dryRun=All", body)
+        assert found["spec"]["initContainers"][-1]["name"] == MOUNTER
+        return found
+
+    def classes():
+        pods = tried(whole), tried(whole | {"requests": {"cpu": "500m"}}), tried({}, resources=whole)
+        assert pods[0]["spec"]["containers"][0]["resources"]["requests"] == whole["limits"]
+        return [one["status"]["qosClass"] for one in pods]
+
+    whole = {"limits": {"cpu": "1", "memory": "512Mi"}}
+    hard = {"limits.cpu": "8", "limits.memory": "16Gi", "requests.cpu": "8", "requests.memory": "16Gi"}
+    team.apply({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "compute"}, "spec": {"hard": hard}})
+    team.wait("resourcequota", "compute", lambda quota: quota.get("status", {}).get("used"))
+    assert classes() == ["Guaranteed", "Burstable", "Guaranteed"]
+
+    small = {"limits": {"cpu": "100m", "memory": "128Mi"}}  # the sidecars must start within their smallest limits
+    main = container("main", "echo hello >/data/file; sync /data/file") | {"resources": small}
+    team.pod("app", "data", containers=[main], terminationGracePeriodSeconds=120)
+    ended = team.wait("pod", "app", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))["status"]
+    assert (ended["phase"], ended["qosClass"]) == ("Succeeded", "Guaranteed")
+
+    bounds = {"type": "Container", "min": {"cpu": "300m"}, "max": whole["limits"], "maxLimitRequestRatio": {"memory": "1500m"}}
+    team.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "sizes"}, "spec": {"limits": [bounds]}})
+    eventually(lambda: tried({}, resources=whole)["spec"]["containers"][0]["resources"]["limits"].get("memory"), "its defaults")
+    assert classes() == ["Guaranteed", "Burstable", "Guaranteed"]
+
+
 @pytest.mark.soak
 def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kubernetes, team):
     team.pod("app", "data", script=WRITER, terminationGracePeriodSeconds=30)

@@ -15,7 +15,8 @@ from keelfs.csi.parameters import ClassParameters, MountSettings, VolumeAttribut
 from keelfs.csi.sidecar import injection, layout
 
 CLAIMS_MAX: Final = 64
-_LOOK_UP_S: Final = 8.0  # the API server waits for 10 s
+_LOOK_UP_S: Final = 6.0
+_LIMIT_RANGES_S: Final = 3.0  # the API server waits for 10 s in all
 _CLAIM_WAITS_S: Final = (0.0, 0.5, 1.0)  # a claim may be created just after its pod
 _DEFAULT_CLASS: Final = "storageclass.kubernetes.io/is-default-class"
 
@@ -47,17 +48,29 @@ async def review(api: Api, request: Json, template: injection.Template) -> Json:
                 settings[volume] = one
                 warnings += [f"KeelFS: a sidecar does not warm the cache of the volume {volume}"] * bool(one.warmup)
         if settings:
-            response |= _patch(injection.inject(pod, settings, template, request["uid"][:13]))
+            ranges = await _limit_ranges(api, request["namespace"])
+            warnings += ["KeelFS: cannot read the namespace's LimitRanges, so the sidecars may not fit them"] * (ranges is None)
+            response |= _patch(injection.inject(pod, settings, template, request["uid"][:13], ranges or ()))
     except ClientError as error:
         return response | {"allowed": False, "status": {"code": 400, "message": str(error)}}
     return response | {"warnings": warnings}
 
 
 def _patch(pod: Json) -> Json:
-    changed = {f"/spec/{key}": pod["spec"][key] for key in ("volumes", "initContainers", "containers")}
+    keys = ("volumes", "initContainers", "containers", "resources")
+    changed = {f"/spec/{key}": pod["spec"][key] for key in keys if key in pod["spec"]}
     changed["/metadata/labels"] = pod["metadata"]["labels"]
     patch = [{"op": "add", "path": path, "value": value} for path, value in changed.items()]
     return {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
+
+
+async def _limit_ranges(api: Api, namespace: str) -> list[Json] | None:
+    """None if they cannot be read. That need not stop the pod: the API server enforces them."""
+    try:
+        async with asyncio.timeout(_LIMIT_RANGES_S):
+            return (await api.listing(kinds.LIMIT_RANGE, namespace)).items
+    except (ApiError, TimeoutError):
+        return None
 
 
 async def _look_up(api: Api, namespace: str, pod: Json, volume: str, claim: str) -> MountSettings | ClientError | None:

@@ -19,14 +19,14 @@ from keelfs.csi.parameters import MountSettings, quantity
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.sidecar import layout
 from keelfs.csi.sidecar.layout import MOUNTPOINT, Places, own_name
+from keelfs.csi.sidecar.sizing import Sizing
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from keelfs.csi.api import Json
 
-DEFAULTS: Final = {"mountCpuRequest": "100m", "mountMemoryRequest": "256Mi", "mountMemoryLimit": "1Gi", "cacheSize": "1Gi"}
-_SMALL: Final = {"requests": {"cpu": "50m", "memory": "64Mi"}, "limits": {"cpu": "1", "memory": "128Mi"}}
+DEFAULTS: Final = {"mountMemoryRequest": "256Mi", "mountMemoryLimit": "1Gi", "cacheSize": "1Gi"}
 _UNPRIVILEGED: Final = {
     "runAsUser": layout.USER,
     "runAsGroup": layout.USER,
@@ -55,7 +55,9 @@ def used_claims(pod: Json) -> dict[str, str]:
     return {volume: claim for volume, claim in layout.claims_of(pod).items() if {volume, own_name("data", volume)} & used}
 
 
-def inject(pod: Json, settings: Mapping[str, MountSettings], template: Template, unique: str) -> Json:
+def inject(
+    pod: Json, settings: Mapping[str, MountSettings], template: Template, unique: str, limit_ranges: Sequence[Json]
+) -> Json:
     """The pod with sidecars for the volumes in `settings`. A pod that has them already keeps them, with the changes of other
     webhooks. `unique`: a random name, for the Secrets of ephemeral volumes. Raises ClientError."""
     pod = copy.deepcopy(pod)
@@ -71,21 +73,26 @@ def inject(pod: Json, settings: Mapping[str, MountSettings], template: Template,
         earlier = given.get(own_name("secret", name), {}).get("secret", {}).get("secretName")
         secret = layout.secret_name(claims[name]) if claims[name] else earlier or layout.secret_name(f"{unique}-{name}")
         volumes += _volumes(name, secret, read_only[name])
-    ours = [
-        _prepare(list(settings), template),
-        *(_file_system(name, one, template, read_only[name]) for name, one in settings.items()),
-        _mounter(read_only, template),
-    ]
-    names = {one["name"] for one in ours}
+    names = {layout.PREPARE, layout.MOUNTER, *(own_name("fs", name) for name in settings)}
     present = {one["name"]: one for one in spec.get("initContainers") or () if one["name"] in names}
     if layout.INJECTED not in (pod["metadata"].get("labels") or {}):
-        _require_free(spec, ours, volumes)
+        _require_free(spec, names, {one["name"] for one in volumes})
     spec["initContainers"] = [one for one in spec.get("initContainers") or () if one["name"] not in names]
     for container in _containers(spec):
         for mount in container.get("volumeMounts") or ():
             if mount["name"] in settings:
                 _redirect(mount, read_only[mount["name"]])
-    spec["initContainers"][:0] = [present[one["name"]] for one in ours] if present.keys() == names else ours
+    sizing = Sizing.of(spec, limit_ranges)
+    ours = [
+        _prepare(list(settings), template, sizing),
+        *(_file_system(name, one, template, read_only[name], sizing) for name, one in settings.items()),
+        _mounter(read_only, template, sizing),
+    ]
+    if present.keys() == names:
+        ours = [present[one["name"]] for one in ours]
+    else:
+        sizing.make_room(spec, ours)
+    spec["initContainers"][:0] = ours
     spec["volumes"] = list((given | {one["name"]: one for one in volumes}).values())
     pod["metadata"]["labels"] = (pod["metadata"].get("labels") or {}) | {layout.INJECTED: "true"}
     return pod
@@ -95,9 +102,9 @@ def _containers(spec: Json) -> list[Json]:
     return [*(spec.get("initContainers") or ()), *spec["containers"]]
 
 
-def _require_free(spec: Json, containers: list[Json], volumes: list[Json]) -> None:
+def _require_free(spec: Json, containers: set[str], volumes: set[str]) -> None:
     for theirs, ours in ((_containers(spec), containers), (spec["volumes"], volumes)):
-        if taken := {one["name"] for one in theirs} & {one["name"] for one in ours}:
+        if taken := {one["name"] for one in theirs} & ours:
             raise ClientError(f"the sidecars need the name {min(taken)}; rename that container or volume")
 
 
@@ -138,7 +145,6 @@ def _container(name: str, template: Template, command: list[str], mounts: list[J
         "imagePullPolicy": template.pull_policy,
         "command": command,
         "volumeMounts": mounts,
-        "resources": _SMALL,
         "securityContext": _UNPRIVILEGED,
         "terminationMessagePolicy": "FallbackToLogsOnError",
         **more,
@@ -149,14 +155,15 @@ def _mount(part: str, volume: str, path: object, **more: object) -> Json:
     return {"name": own_name(part, volume), "mountPath": str(path), **more}
 
 
-def _prepare(volumes: Sequence[str], template: Template) -> Json:
+def _prepare(volumes: Sequence[str], template: Template, sizing: Sizing) -> Json:
     mounts = [_mount("data", volume, Places.of(volume).data, subPath=MOUNTPOINT) for volume in volumes]
-    return _container(layout.PREPARE, template, ["true"], mounts)
+    return _container(layout.PREPARE, template, ["true"], mounts, resources=sizing.mounter())
 
 
-def _file_system(volume: str, own: MountSettings, template: Template, read_only: bool) -> Json:
+def _file_system(volume: str, own: MountSettings, template: Template, read_only: bool, sizing: Sizing) -> Json:
     """The URL comes from the Secret, because the claim may not be bound yet."""
-    chosen, places = MountSettings.parse({**DEFAULTS, **template.defaults, **own.mount_attributes()}), Places.of()
+    given = {key: value for some in (template.defaults, own.mount_attributes()) for key, value in some.items() if value}
+    chosen, places = MountSettings.parse(DEFAULTS | given), Places.of()
     script = f'set -f; exec keelfs mount $(cat {places.secret / layout.ARGUMENTS}) "$@"'.replace("$(", "$$(")
     cache_bytes = 0 if chosen.cache == "none" else quantity(chosen.cache_size or "0")
     arguments = [
@@ -173,22 +180,13 @@ def _file_system(volume: str, own: MountSettings, template: Template, read_only:
         ["sh", "-c", script, "sh", *arguments, *(["--read-only"] if read_only else [])],
         [_mount(part, volume, path) for part, path in paths.items()],
         image=chosen.mount_image or template.image,
-        resources=_resources(chosen),
+        resources=sizing.file_system(chosen, cache_bytes),
         env=[{"name": "HOME", "value": "/tmp"}],
         restartPolicy="Always",
     )
 
 
-def _resources(chosen: MountSettings) -> Json:
-    requests = {"cpu": chosen.mount_cpu_request, "memory": chosen.mount_memory_request}
-    limits = {name: value for name, value in (("cpu", chosen.mount_cpu_limit), ("memory", chosen.mount_memory_limit)) if value}
-    requests = {name: value for name, value in requests.items() if value}
-    if "memory" in limits and quantity(requests.get("memory", "0")) > quantity(limits["memory"]):
-        limits["memory"] = requests["memory"]  # a class may set only the request
-    return {"requests": requests, "limits": limits}
-
-
-def _mounter(read_only: Mapping[str, bool], template: Template) -> Json:
+def _mounter(read_only: Mapping[str, bool], template: Template, sizing: Sizing) -> Json:
     mounts = []
     for volume in read_only:
         places = Places.of(volume)
@@ -200,6 +198,7 @@ def _mounter(read_only: Mapping[str, bool], template: Template) -> Json:
         template,
         ["keelfs", "csi", "mounter", *(volume + layout.READ_ONLY * flag for volume, flag in read_only.items())],
         mounts,
+        resources=sizing.mounter(),
         securityContext=_PRIVILEGED,
         restartPolicy="Always",
         startupProbe=probe | {"failureThreshold": _START_S_MAX},
