@@ -73,6 +73,7 @@ nav:
           - guides/gateway.md
       - Moving data:
           - guides/import-and-export.md
+          - guides/large-jobs.md
           - guides/from-juicefs.md
   - Concepts:
       - Consistency:

@@ -2,6 +2,8 @@
 
 An object appears only when it is complete, with the file's time in its metadata. So a later run skips the objects that have the
 size and the time of their files. An object that a volume may refer to is never replaced.
+
+With `--part`, each process lists all directories. Each name of a file has its own object, and so its own part.
 """
 
 from __future__ import annotations
@@ -97,11 +99,13 @@ class Export:
             async for name, attr in entries:
                 is_empty = False
                 await self._entry(attr, (*names, name), start)
-        if is_empty and names:
+        if is_empty and names and self._owns(names):
             self._report.add(Result(Outcome.LEFT_OUT, path_text(names), 0, "an empty directory"))
 
     async def _entry(self, attr: Attr, names: tuple[bytes, ...], start: Start) -> None:
         kind, path = stat.S_IFMT(attr.fields.mode), path_text(names)
+        if kind != stat.S_IFDIR and not self._owns(names):
+            return
         with self._report.attempt(path):
             if kind in _KINDS:
                 raise Skipped(f"{_KINDS[kind]} cannot become an object")
@@ -113,6 +117,9 @@ class Export:
                 await asyncio.create_task(self._directory(attr, names, start))
             else:
                 await start(partial(self._attempt, attr, key, path))
+
+    def _owns(self, names: tuple[bytes, ...]) -> bool:
+        return self._options.part.owns(b"/".join(names))
 
     async def _attempt(self, attr: Attr, key: str, path: str) -> None:
         with self._report.attempt(path, attr.fields.size):

@@ -2,6 +2,9 @@
 
 A file gets its name only when it is complete. So a later run needs no journal: it skips the files that have the size and the
 time of their objects. One page of the listing, `jobs` parts of objects, and the files of two packs are in memory at a time.
+
+With `--part`, each process reads the whole listing, because a key can clash with that of another process. The first one that
+needs a directory makes it, and it gets nothing from the objects. So the tree does not depend on their order.
 """
 
 from __future__ import annotations
@@ -91,6 +94,8 @@ class Import:
     async def _begin(self, found: Foreign, top: int, start: Start, *, clashes: bool) -> None:
         """Make the directories above an object, and start to import it."""
         name, key = self._bucket.name(found.key), found.key.removeprefix(self._prefix)
+        if not self._options.part.owns(key.encode(errors="surrogatepass")):
+            return
         if found.key.startswith(self._own):
             self._report.add(Result(Outcome.LEFT_OUT, name, found.size, "the volume's own object"))
             return

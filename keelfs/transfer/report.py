@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.part import WHOLE, Part
 from keelfs.objects.object_store import ObjectStoreError
 
 FAILURES_KEPT: Final = 100
@@ -30,6 +31,7 @@ class TransferOptions:
     overwrite: bool = False
     dry_run: bool = False
     copy: bool = False  # import nothing in place
+    part: Part = WHOLE  # of the paths below the prefix or the directory
 
 
 class Outcome(enum.StrEnum):

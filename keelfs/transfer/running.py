@@ -56,11 +56,14 @@ def _config(options: TransferOptions) -> Config:
     """Each byte is used once, so there is no cache."""
     url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.fspath(located(options.path)))
     site = settings_for(options.path)
+    # Other parts fill the same directories. Asking for each name costs less than listing them again and again.
+    asks_always = options.part.count > 1 and not options.exports
     return Config(
         url=replace(url, subdir=path),
         cache=site.cache(0),
         store=site.store_limits(),
         prefetch=False,
+        consistency="strong" if asks_always else "session",
         access=site.access(url.addresses),
         keys=site.key_source(),
         read_only=options.exports or options.dry_run,

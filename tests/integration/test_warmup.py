@@ -14,11 +14,14 @@ from typing import Any
 
 import pytest
 
+from keelfs.admin.mounting import warming
+from keelfs.base.part import Part
 from keelfs.client.warmup.requests import PIECE_BYTES, Action, name_of
 from keelfs.client.warmup.samples import MISSES_MIN
 from keelfs.csi.node import child
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
+from tests.transfer.lake import Lake
 from tests.waiting import wait_for
 
 MIB = 1 << 20
@@ -201,3 +204,31 @@ def test_a_group_keeps_each_block_once(site: Cluster) -> None:
     warmup(first / "pinned", "--pin")
     warmup(site.home / "second/pinned", "--group", "--evict")
     warmup(first / "pinned", "--check")
+
+
+def test_the_parts_of_a_group_share_a_large_file_and_other_parts_get_whole_files() -> None:
+    large = warming.File("large", 64 * PIECE_BYTES, False, (1, 100))
+    files = [large, *(warming.File(str(ino), 10, False, (1, ino)) for ino in range(20))]
+
+    def pieces(some: list[warming.File]) -> list[tuple[str, int]]:
+        return [(one.path, at) for one in some for at in range(0, one.size, PIECE_BYTES) if one.has_piece(at)]
+
+    for by_piece, sharers in ((True, 3), (False, 1)):
+        parts = [pieces(warming.divided(files, Part(index, 3), by_piece=by_piece)) for index in range(3)]
+        assert sorted(piece for part in parts for piece in part) == sorted(pieces(files))
+        assert sum("large" in dict(part) for part in parts) == sharers
+
+
+@pytest.mark.soak
+def test_parts_on_different_mounts_and_paths_fill_their_group_with_imported_files(site: Cluster, moto: int) -> None:
+    with closing(Lake(moto)) as lake:
+        sizes = {"large": 17 * MIB} | {f"packed/{number}": 10_000 + number for number in range(9)}
+        for name, size in sizes.items():
+            lake.put(name, random.Random(name).randbytes(size))
+        site.keelfs("import", lake.url(), site.mountpoint / "imported")
+    tops = [site.mount(name, "--cache-group", "parts", "--group-timeout", "60s") / "imported" for name in ("p0", "p1")]
+    wait_for(lambda: all("members=2" in site.log(name) for name in ("p0", "p1")), "both members")
+    paths = [[tops[0]], [tops[1] / "packed", tops[1] / "large"], [tops[1]]]
+    found = [warmup(*paths[index], "--group", "--part", f"{index}/3") for index in range(3)]
+    assert sum(one["bytes"] for one in found) == warmup(tops[0], "--group", "--check")["cached_bytes"] == sum(sizes.values())
+    assert sorted(warmup(tops[0] / "large", "--part", f"{index}/2")["cached_bytes"] for index in range(2)) == [0, 17 * MIB]

@@ -18,6 +18,7 @@ from tests.kubernetes.harness.site import ROOT
 from tests.test_docs_examples import Block, unmatched
 
 GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
+LARGE_JOBS = "docs/guides/large-jobs.md"  # test_large_jobs.py runs it
 _BLOCK = re.compile(r"^```sh kubernetes\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _MARK = "######## "
 _READERS_OWN = {
@@ -43,7 +44,7 @@ def checkout(place: Path) -> Path:
     return place
 
 
-@pytest.mark.parametrize("guide", GUIDES)
+@pytest.mark.parametrize("guide", [*GUIDES, LARGE_JOBS])
 def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
     blocks = blocks_of(guide)
     assert len(blocks) == (ROOT / guide).read_text().count("```sh") > 3

@@ -8,7 +8,9 @@ import os
 import random
 import signal
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from http.server import BaseHTTPRequestHandler
@@ -17,7 +19,9 @@ from typing import Any
 
 import pytest
 
+from keelfs.base.part import Part
 from keelfs.objects.block import REFERENCE_BYTES
+from tests import acl_text
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
 from tests.integration.test_store_credentials import Gate
@@ -256,6 +260,79 @@ def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate,
     assert tree(top) == {"done": b"done"}
     assert files(site.run(*words)) == {"copied": 1, "unchanged": 1}
     assert tree(top) == {"done": b"done", "large": LARGE}
+
+
+def attributes(top: Path) -> dict[str, object]:
+    """Without the times of directories, which are those of the import."""
+
+    def of(path: Path) -> object:
+        found, xattrs = path.stat(), {name: os.getxattr(path, name) for name in os.listxattr(path)}
+        return found.st_mode, found.st_uid, found.st_gid, found.st_nlink, xattrs, path.is_file() and found.st_mtime_ns
+
+    return {str(path.relative_to(top)): of(path) for path in (top, *top.rglob("*"))}
+
+
+def in_parts(site: Site, *words: object, parts: tuple[int, ...] = (0, 1, 2)) -> list[Any]:
+    """The reports of these parts of three, which run at once."""
+    with ThreadPoolExecutor() as pool:
+        done = pool.map(lambda index: site.cluster.keelfs(*words, "--part", f"{index}/3", "--json", check=False), parts)
+        return [json.loads(one.stdout or json.dumps(one.stderr)) for one in done]
+
+
+def total(reports: list[Any]) -> Counter[str]:
+    return sum((Counter(files(one)) for one in reports), Counter())
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
+    site: Site, lake: Lake, gate: Gate, top: Path
+) -> None:
+    assert Part(0, 3).owns(b"a/large")
+    assert Part(0, 3).owns(b"both") > Part(0, 3).owns(b"both/a"), "the clash is between two parts"
+    top.mkdir()
+    os.chown(top, 0, 77)
+    top.chmod(0o2775)
+    os.setxattr(top, acl_text.DEFAULT, acl_text.to_bytes("u::rwx,u:1000:rw-,g::r-x,m::rwx,o::---"))
+    objects = {f"a/deep/{number}": LARGE[: 2000 * number] for number in range(9)}
+    for key, data in (
+        objects | {"a/large": MEDIUM, "both": b"clashes", "both/a": b"wins", "folder/": b"", "a//bad": b""}
+    ).items():
+        lake.put(f"p/{key}", data, mtime=str(len(data)))
+    whole = site.run("import", lake.url("p"), top / "one/in", code=3)
+    words = ("import", lake.url("p"), top / "three/in")
+    with held(site, gate, lambda request: request.path.endswith("/a/large"), *words, "--part", "0/3"):
+        others = in_parts(site, *words, parts=(1, 2))
+    assert not (top / "three/in/a/large").exists()
+    counts = total([*others, *in_parts(site, *words, parts=(0,))])
+    assert (tree(top / "three"), attributes(top / "three")) == (tree(top / "one"), attributes(top / "one"))
+    assert files(whole) == {"copied": counts["copied"] + counts["unchanged"], "failed": counts["failed"]}
+    assert files(whole) == {"copied": 11, "failed": 2}
+
+
+@pytest.mark.soak
+def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, top: Path) -> None:
+    (top / "a/empty").mkdir(parents=True)
+    wanted = {f"a/{number}": b"%d" % number for number in range(12)}
+    for name, data in wanted.items():
+        (top / name).write_bytes(data)
+    (top / "hard").hardlink_to(top / "a/1")
+    (top / "soft").symlink_to("a/2")
+    os.mkfifo(top / "fifo")
+    reports = in_parts(site, "export", top, lake.url("p"))
+    assert total(reports) == {"copied": 14, "left_out": 1, "failed": 1}
+    assert all(one["copied"]["files"] for one in reports)
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted | {"hard": b"1", "soft": b"2"}
+    assert total(in_parts(site, "export", top / "hard", lake.url("one"))) == {"copied": 1}
+    assert total(in_parts(site, "import", lake.url("one/hard"), top / "back")) == {"copied": 1}
+
+
+@pytest.mark.soak
+def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, lake: Lake, top: Path) -> None:
+    wanted = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
+    for name, data in wanted.items():
+        lake.put(f"p/{name}", data)
+    assert total(in_parts(site, "import", lake.url("p"), top / "new/in")) == {"copied": 120}
+    assert {name: data for name, data in tree(top / "new/in").items() if data} == wanted
 
 
 @pytest.mark.soak

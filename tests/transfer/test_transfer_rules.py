@@ -14,7 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.part import Part
 from keelfs.core.data import sources
 from keelfs.core.entry import SetVolume
 from keelfs.objects.cloud.bucket import Bucket
@@ -137,3 +138,17 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
         asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, options, report).run(b"/"))
     assert [why in one.why for one in report.failures] == ([True] if why else [])
     assert tree.publish.called == (not why)
+
+
+def test_each_key_has_one_part_and_no_release_changes_it() -> None:
+    parts = [Part.parse(f"{index}/7") for index in range(7)]
+    owners = [[part.index for part in parts if part.owns(b"shard-%05d.tar" % (7 * number))] for number in range(700)]
+    assert {len(one) for one in owners} == {1}
+    assert min(owners.count([index]) for index in range(7)) > 70
+    assert owners[:8] == [[5], [6], [2], [1], [1], [2], [5], [4]]
+
+
+@pytest.mark.parametrize("text", ["3/3", "0/0", "-1/3", "1", "", "/3", "$(JOB_COMPLETION_INDEX)/3"])
+def test_a_wrong_part_gets_advice(text: str) -> None:
+    with pytest.raises(ClientError, match="from 0 to N - 1"):
+        Part.parse(text)

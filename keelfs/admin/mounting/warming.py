@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.part import WHOLE, Part
 from keelfs.client.volume_url import SCHEME
 from keelfs.client.warmup import requests
 from keelfs.client.warmup.requests import PIECE_BYTES, Action, Answer
@@ -58,6 +59,11 @@ class File(NamedTuple):
     size: int
     is_sparse: bool
     identity: tuple[int, int]  # device and inode
+    part: Part = WHOLE  # of its pieces
+
+    def has_piece(self, offset: int) -> bool:
+        """The key is the inode, because a file can have several paths, and other ones on each machine."""
+        return self.part.owns(b"%d+%d" % (self.identity[1], offset))
 
 
 class _Piece(NamedTuple):
@@ -123,6 +129,14 @@ def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
                     yield File(path, found.st_size, found.st_blocks * 512 < found.st_size, identity)
             except OSError as error:
                 report.fail(path, error.strerror or str(error))
+
+
+def divided(files: Iterable[File], part: Part, *, by_piece: bool) -> list[File]:
+    """The files of one part. `by_piece`: all parts share the large files. Otherwise a file goes with its first piece."""
+    shared = (one._replace(part=part) for one in files)
+    if by_piece:
+        return [one for one in shared if one.size > PIECE_BYTES or one.has_piece(0)]
+    return [one._replace(part=WHOLE) for one in shared if one.has_piece(0)]
 
 
 def _is_ours(real: str, mountpoints: tuple[str, ...]) -> bool:
@@ -249,7 +263,7 @@ class _Run:
 def _batches(files: Iterable[File]) -> Iterator[list[_Piece]]:
     batch: list[_Piece] = []
     size = 0
-    for piece in (_Piece(file, offset) for file in files for offset in _offsets(file)):
+    for piece in (_Piece(file, offset) for file in files for offset in _offsets(file) if file.has_piece(offset)):
         batch.append(piece)
         size += piece.size
         if 2 * size >= PIECE_BYTES or len(batch) == _BATCH_FILES:

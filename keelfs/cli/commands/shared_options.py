@@ -44,6 +44,9 @@ AdoptVolumeOption = Annotated[
 ForceAdoptOption = Annotated[
     bool, typer.Option("--force", help="With --adopt: even if the other cluster may still run or cannot be reached.")
 ]
+PartOption = Annotated[
+    str, typer.Option(metavar="I/N", help="Do only part I of N, counted from 0. The parts can run on different machines.")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 

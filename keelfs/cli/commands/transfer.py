@@ -10,7 +10,8 @@ import typer
 from keelfs.base.console import counted, emit_fields, emit_json, fail, rate_progress, say, show, size_text
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.cli.commands.shared_options import JsonOption
+from keelfs.base.part import Part
+from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.config.settings import settings
 from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions
 
@@ -38,6 +39,7 @@ def import_objects(
     verbose: _Verbose = False,
     profile: _Profile = "",
     jobs: _Jobs = 16,
+    part: PartOption = "0/1",
     as_json: JsonOption = False,
 ) -> None:
     """Turn the objects below a prefix into files: in place where that is safe, else by copying.
@@ -45,7 +47,15 @@ def import_objects(
     The objects are never changed or deleted. After an interruption, the same command continues.
     """
     options = TransferOptions(
-        bucket, path, exports=False, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run, copy=copy
+        bucket,
+        path,
+        exports=False,
+        profile=profile,
+        jobs=jobs,
+        overwrite=overwrite,
+        dry_run=dry_run,
+        copy=copy,
+        part=Part.parse(part),
     )
     _run(options, verbose=verbose, as_json=as_json)
 
@@ -58,10 +68,13 @@ def export_files(
     verbose: _Verbose = False,
     profile: _Profile = "",
     jobs: _Jobs = 16,
+    part: PartOption = "0/1",
     as_json: JsonOption = False,
 ) -> None:
     """Write files as plain objects below a prefix. After an interruption, the same command continues."""
-    options = TransferOptions(bucket, path, exports=True, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run)
+    options = TransferOptions(
+        bucket, path, exports=True, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run, part=Part.parse(part)
+    )
     _run(options, verbose=verbose, as_json=as_json)
 
 

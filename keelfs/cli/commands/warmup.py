@@ -15,7 +15,8 @@ from keelfs.admin.mounting.warming import File, Report
 from keelfs.base.console import counted, emit_fields, emit_json, err, fail, rate_progress, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.shared_options import JsonOption
+from keelfs.base.part import Part
+from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.client.warmup.requests import Action
 
 _TOO_SMALL: Final = (
@@ -35,10 +36,11 @@ def warmup(
     evict: Annotated[bool, typer.Option("--evict", help="Remove the files from the cache, and their pins.")] = False,
     group: Annotated[bool, typer.Option("--group", help="Use the caches of the mount's group, not its own.")] = False,
     jobs: Annotated[int, typer.Option("-j", "--jobs", help="Requests to the mount at a time.", min=1, max=256)] = 16,
+    part: PartOption = "0/1",
     as_json: JsonOption = False,
 ) -> None:
     """Load files into a mount's disk cache. After an interruption, the same command fetches only what is missing."""
-    action = _action(pin=pin, check=check, evict=evict, group=group)
+    action, own = _action(pin=pin, check=check, evict=evict, group=group), Part.parse(part)
     if not paths and not files_from:
         raise ClientError("name files or directories on a mount, or use --files-from", exit_code=ExitCode.USAGE)
     began_s, report = time.monotonic(), Report()
@@ -46,6 +48,7 @@ def warmup(
         files = list(warming.find_files([*(paths or ()), *_listed(files_from)], report))
     if not (files or report.failed or evict):  # a job that depends on this command must not start without its data
         report.stopped = "found no files; check the paths"
+    files = warming.divided(files, own, by_piece=group)  # a pin and a passthrough copy are for a whole file
     _run(files, action, jobs, report)
     if not (check or evict or report.stopped):
         _confirm(files, jobs, report, group=group)
@@ -81,7 +84,7 @@ def _listed(name: str) -> list[str]:
 
 
 def _run(files: list[File], action: Action, jobs: int, report: Report) -> None:
-    with rate_progress(action, sum(one.size for one in files)) as advance:
+    with rate_progress(action, sum(one.size // one.part.count for one in files)) as advance:
         warming.run(files, action, jobs, report, advance)
 
 

@@ -1,0 +1,37 @@
+"""Divides the work of a command among processes that never talk to each other: `--part I/N`.
+
+A hash of an item's key decides who owns it. So neither the order of a listing nor the other items matter, and a part that runs
+again, later or on another machine, gets the same items. Parts of different releases may run together: never change the hash.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from typing import Final, Self
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    index: int  # from 0
+    count: int
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """From `I/N`. Raises ClientError."""
+        found = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
+        if found is None or int(found[1]) >= int(found[2]):
+            advice = "write I/N with I from 0 to N - 1: the three parts of a job are 0/3, 1/3 and 2/3"
+            raise ClientError(f"{text[:40]!r} is not a part; {advice}", exit_code=ExitCode.USAGE)
+        return cls(int(found[1]), int(found[2]))
+
+    def owns(self, key: bytes) -> bool:
+        """True for exactly one of the `count` parts."""
+        return self.count == 1 or int.from_bytes(hashlib.blake2b(key, digest_size=8).digest()) % self.count == self.index
+
+
+WHOLE: Final = Part(0, 1)

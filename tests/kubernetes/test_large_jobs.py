@@ -1,0 +1,70 @@
+"""The guide for Indexed Jobs works word by word, and its import outlasts a kill."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.kubernetes.harness import containers, registry
+from tests.kubernetes.harness.namespace import eventually
+from tests.kubernetes.harness.release import Release
+from tests.kubernetes.test_guides import LARGE_JOBS, blocks_of
+from tests.test_docs_examples import Block, unmatched
+
+#: All but the times of directories, which are those of the import.
+DESCRIBE = r"cd /data/{}; (find . -printf '%p %y %m %U %G %n\n'; find . -type f -printf '%p %T@ ' -exec md5sum {{}} \;) | sort"
+
+
+@pytest.mark.soak
+def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_import(release: Release) -> None:
+    cluster, lake = release.cluster, f"keelfs/lake-{secrets.token_hex(3)}"
+    team = cluster.namespace("datasets")
+
+    def follow(*blocks: Block) -> None:
+        script = "".join(block.script for block in blocks).replace("my-lake", lake)
+        script = script.replace("cache_group=datasets", "cache_group=datasets, group_timeout=20s")  # for a busy machine
+        script = re.sub(rf"{re.escape(registry.NAME)}/keelfs:[\d.]+", containers.KEELFS, script)
+        done = cluster.site.run("bash", "-e", "-o", "pipefail", "-c", f"exec 2>&1\n{script}", check=False, limit_s=900)
+        assert done.returncode == 0, done.stdout
+        assert unmatched([line for block in blocks for line in block.expected], done.stdout) is None, done.stdout
+
+    def shell(script: str) -> str:
+        return team.kubectl("exec", "daemonset/cache", "--", "sh", "-ec", script).stdout
+
+    *steps, clean_up = blocks_of(LARGE_JOBS)
+    follow(*steps)
+    assert {pod["spec"]["nodeName"] for pod in team.list("pod", "job-name")} == cluster.nodes.keys()
+    names, function = steps[1].script, steps[3].script.partition("in_parts export")[0]
+
+    def run(script: str) -> None:
+        follow(Block("", names + script, False))
+
+    team.patch("secret", "bucket", {"stringData": {"KEELFS_UPLOAD_LIMIT": "10KiB"}})  # small files pass, and shards wait
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(run, function + 'in_parts killed import "$bucket" $claim/killed')
+        eventually(lambda: job.done() or shell("ls /data/killed/labels 2>/dev/null || true"), "the first files")
+        team.patch("secret", "bucket", {"data": {"KEELFS_UPLOAD_LIMIT": None}})
+
+        def kill_slow_parts() -> bool:
+            """Also one that starts late with the old Secret."""
+            for pod in team.list("pod", "job-name=killed", "status.phase=Running"):
+                name = pod["metadata"]["name"]
+                if team.exec(name, "printenv", "KEELFS_UPLOAD_LIMIT", check=False).stdout:
+                    task = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+                    kill = ("ctr", "-n", "k8s.io", "tasks", "kill", "--all", "-s", "KILL", task)
+                    cluster.nodes[pod["spec"]["nodeName"]].run(*kill, check=False)
+            return job.done()
+
+        eventually(kill_slow_parts, "the end of the Job", 400)
+        job.result()
+    ends = [pod["status"]["containerStatuses"][0]["state"]["terminated"] for pod in team.list("pod", "job-name=killed")]
+    assert {one["exitCode"] for one in ends} == {0, 137}
+
+    run(function.replace("parts=3", "parts=1") + 'in_parts whole import "$bucket" $claim/whole')
+    whole = shell(DESCRIBE.format("whole"))
+    assert len(whole.splitlines()) == 203
+    assert shell(DESCRIBE.format("killed")) == shell(DESCRIBE.format("copy")) == whole
+    follow(steps[1], clean_up)
