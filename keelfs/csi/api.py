@@ -66,12 +66,8 @@ NODE: Final = Kind("v1", "Node", "nodes")
 PERSISTENT_VOLUME: Final = Kind("v1", "PersistentVolume", "persistentvolumes")
 POD: Final = Kind("v1", "Pod", "pods")
 SECRET: Final = Kind("v1", "Secret", "secrets")
-LEASE: Final = Kind("coordination.k8s.io/v1", "Lease", "leases")
 CSI_NODE: Final = Kind("storage.k8s.io/v1", "CSINode", "csinodes")
 STORAGE_CLASS: Final = Kind("storage.k8s.io/v1", "StorageClass", "storageclasses")
-SNAPSHOT: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots")
-SNAPSHOT_CLASS: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshotClass", "volumesnapshotclasses")
-SNAPSHOT_CONTENT: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshotContent", "volumesnapshotcontents")
 
 
 class ApiError(ClientError):

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Final, Generic, TypeVar
 
-from keelfs.csi.api import Api, Json, Kind
-from keelfs.csi.watched import follow
+from keelfs.base.log import get_logger
+from keelfs.base.retry import Backoff, RetryPolicy
+from keelfs.csi.api import Api, ApiError, Json, Kind
 
 T = TypeVar("T")
 
 OBJECTS_MAX: Final = 200_000
+_RETRY: Final = RetryPolicy(0.5, 30.0)
+
+_log = get_logger(__name__)
 
 
 class Informer(Generic[T]):
@@ -29,14 +34,25 @@ class Informer(Generic[T]):
         self._labels, self._fields = labels, fields
 
     async def run(self) -> None:
-        """Until it is cancelled."""
-        await follow(
-            self._api, self._kind, self._list, self._take, labels=self._labels, fields=self._fields, troubled=self._troubled
-        )
-
-    def _take(self, found: Json, is_gone: bool) -> None:
-        if self._put(self.by_uid, found, is_gone=is_gone):
-            self.changed.set()
+        """Until it is cancelled. A kind that the cluster does not know yet stays unlisted."""
+        version, backoff = "", Backoff(_RETRY)
+        while True:
+            try:
+                version = version or await self._list()
+                watch = self._api.watch(self._kind, version, labels=self._labels, fields=self._fields)
+                async with contextlib.aclosing(watch) as changes:
+                    async for what, one in changes:
+                        version = one["metadata"]["resourceVersion"]
+                        backoff.reset()
+                        self._troubled("")
+                        if what != "BOOKMARK" and self._put(self.by_uid, one, is_gone=what == "DELETED"):
+                            self.changed.set()
+            except ApiError as error:
+                version = version if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS) else ""
+                if error.status not in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
+                    _log.warning("cannot follow the changes", kind=self._kind.name, why=str(error))
+                    self._troubled(str(error))
+            await asyncio.sleep(backoff.next())
 
     def _troubled(self, why: str) -> None:
         if why != self.trouble:

@@ -17,6 +17,7 @@ RESERVED_PREFIXES: Final = (CSI_PREFIX, "storage.kubernetes.io/")
 CLAIM_NAME: Final = f"{CSI_PREFIX}pvc/name"
 CLAIM_NAMESPACE: Final = f"{CSI_PREFIX}pvc/namespace"
 PV_NAME: Final = f"{CSI_PREFIX}pv/name"
+SNAPSHOT_NAMESPACE: Final = f"{CSI_PREFIX}volumesnapshot/namespace"  # the snapshotter adds it to those of its class
 
 #: Volume attributes that the kubelet adds for NodePublishVolume.
 POD_NAME: Final = f"{CSI_PREFIX}pod.name"

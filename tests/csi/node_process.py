@@ -109,7 +109,8 @@ class FileCluster:
 
 async def main(directory: Path, times: Times) -> None:
     cluster = cast("Cluster", FileCluster(directory))
-    async with running(Host("node1", directory, directory / "keys", directory / "settings.json", cluster, times)):
+    host = Host("node1", directory, directory / "keys", directory / "settings.json", cluster, times)
+    async with running(host, ["zone", "rack"]):
         await until_stopped()
 
 

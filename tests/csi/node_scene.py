@@ -80,7 +80,7 @@ class Scene:
         (self.directory / "draft").replace(self.directory / name)
 
     def configure(self, image: str = IMAGE, **more: object) -> None:
-        self.write("settings.json", {"parameters": {"mountImage": image}, "topologyKeys": ["zone", "rack"], **more})
+        self.write("settings.json", {"parameters": {"mountImage": image}, **more})
 
     def start(self, **times: float) -> None:
         with (self.directory / "driver.log").open("ab") as log:

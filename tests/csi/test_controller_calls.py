@@ -17,8 +17,9 @@ from grpc import StatusCode as Code
 from keelfs import __version__
 from keelfs.admin_client import AdminClient
 from keelfs.csi import names
-from keelfs.csi.controller import own_volumes
+from keelfs.csi.controller import own_volumes, volumes
 from keelfs.csi.controller.service import Controller
+from keelfs.csi.controller.shares import ADMITTED_MAX, RUNNING_MAX
 from keelfs.csi.controller.tree import Tree
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
@@ -342,7 +343,7 @@ async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, n
     async def after(turns: int) -> Any:
         for _ in range(turns):
             await scene.stat("k8s")
-        return await getattr(Controller(), method)(request)
+        return await getattr(Controller(), method)(request, None)
 
     for lead in (0, 5):
         await send(scene, step.before)
@@ -361,3 +362,23 @@ async def test_of_claims_that_race_for_one_path_only_one_gets_it(scene: Scene) -
         await scene.call("DeleteVolume", volume_id=f"vol/k8s:pvc-{number}")
     made = {"k8s/team", "k8s/team/data", f"k8s/.csi/volumes/pvc-{winner}", f"quota k8s/team/data {MIB}"}
     assert await scene.state() == start | made
+
+
+async def test_slow_claims_of_one_namespace_leave_workers_for_the_others(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    begun, gate = [], asyncio.Event()
+
+    async def slow(secret: object, wanted: volumes.VolumeRequest) -> int:
+        if wanted.name != "modest":
+            begun.append(wanted.name)
+            await gate.wait()
+        return MIB
+
+    monkeypatch.setattr(volumes, "create", slow)
+    greedy = [asyncio.create_task(outcome(scene.create(f"pvc-{number}"))) for number in range(ADMITTED_MAX + 2)]
+    await until(lambda: sum(call.done() for call in greedy) == 2, "the refusal of the calls beyond the share")
+    await scene.create("modest", {names.CLAIM_NAMESPACE: "other"})
+    await scene.call("DeleteSnapshot", snapshot_id=SNAPSHOT)
+    assert len(begun) == RUNNING_MAX
+    gate.set()
+    assert Counter(await asyncio.gather(*greedy)) == {Code.OK: ADMITTED_MAX, Code.ABORTED: 2}
+    await scene.create("pvc-later")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import ssl
@@ -14,8 +13,7 @@ from typing import Any
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.csi.controller.builtin import health, secret_names
-from keelfs.csi.controller.builtin.work_queue import WORKERS, WorkQueue
+from keelfs.csi.api import CLAIM, ApiError
 from keelfs.csi.node import child, mount
 from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.record import Record
@@ -23,8 +21,7 @@ from keelfs.csi.node.state_dir import CA, StateDir
 from keelfs.csi.secret import Secret
 from keelfs.csi.sidecar.tokens import Need, Renewer, User
 from keelfs.tls.certificates import make_missing
-from tests.csi.objects import Json, bound, claim
-from tests.waiting import until
+from tests.csi.objects import Json
 
 
 def test_the_warm_up_opens_nothing_that_a_link_leads_to(tmp_path: Path) -> None:
@@ -77,11 +74,9 @@ class FailingApi:
     """Stands for any failure that the code does not expect."""
 
     def __init__(self) -> None:
-        self.requests = 0
         self.events: list[str] = []
 
     async def get(self, *_: object) -> Json:
-        self.requests += 1
         raise ValueError("a value of the Secret")
 
     async def event(self, about: Json, reason: str, message: str, *, warning: bool) -> None:
@@ -97,33 +92,10 @@ async def test_an_unexpected_failure_with_one_token_does_not_stop_the_webhook() 
     assert "a value" not in api.events[0]
 
 
-async def test_an_unexpected_failure_with_one_secret_does_not_stop_the_controller() -> None:
-    api: Any = FailingApi()
-    volumes = {team: bound("data", team)[1] for team in ("one", "two")}
-    for team, volume in volumes.items():
-        volume["metadata"]["annotations"] = secret_names.SecretName("own", team).annotations(secret_names.OF_VOLUME)
-    await health.check(api, {}, volumes)
-    assert api.requests == 2
-
-
-@pytest.mark.parametrize("reference", ["", "claimRef", "volumeSnapshotRef"])
-async def test_slow_work_of_one_namespace_leaves_workers_for_the_others(reference: str) -> None:
-    begun: list[str] = []
-
-    async def reconcile(key: str) -> None:
-        begun.append(key)
-        await asyncio.Event().wait()
-
-    queue = WorkQueue(reconcile)
-    for key, namespace in [*((str(number), "greedy") for number in range(WORKERS)), ("last", "modest")]:
-        queue.add(key, {"metadata": {}, "spec": {reference: {"namespace": namespace}}} if reference else claim(key, namespace))
-    running = asyncio.create_task(queue.run())
-    try:
-        await until(lambda: len(begun) >= WORKERS or "last" in begun)
-        assert "last" in begun
-    finally:
-        running.cancel()
-        await asyncio.wait([running])
+def test_a_name_from_a_user_cannot_lead_to_another_path_of_the_api() -> None:
+    for name in ("../../victim/persistentvolumeclaims/data", "..", "a%2Fb", "a?watch=1"):
+        with pytest.raises(ApiError):
+            CLAIM.path("team", name)
 
 
 async def test_a_mount_that_never_answers_holds_up_only_one_probe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

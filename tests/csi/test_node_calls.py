@@ -11,14 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-import grpc
 import pytest
 from grpc import StatusCode
 
-from keelfs.csi.names import DRIVER
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
-from keelfs.protos import registration_pb2, registration_pb2_grpc
 from tests.cluster import Cluster
 from tests.csi.controller_scene import capability
 from tests.csi.node_scene import Scene, refused, staging
@@ -73,11 +70,7 @@ def scene(running: Scene) -> Iterator[Scene]:
     wait_for(lambda: not running.leftovers(), "the removal of everything", every_s=0.05)
 
 
-def test_the_node_registers_and_describes_itself(scene: Scene) -> None:
-    with grpc.insecure_channel(f"unix:{scene.directory}/plugins_registry/{DRIVER}-reg.sock") as channel:
-        stub = registration_pb2_grpc.RegistrationStub(channel)
-        offer = stub.GetInfo(registration_pb2.InfoRequest(), wait_for_ready=True, timeout=60)
-    assert (offer.type, offer.name, offer.endpoint) == ("CSIPlugin", DRIVER, f"{scene.plugin}/csi.sock")
+def test_the_node_describes_itself(scene: Scene) -> None:
     info = scene.call("GetInfo")
     assert (info.node_id, dict(info.accessible_topology.segments)) == ("node1", {"zone": "north"})
     assert {one.rpc.type for one in scene.call("GetCapabilities").capabilities} == {1, 2, 4, 5, 6}

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+import time
 
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
+from tests.kubernetes.harness.snapshots import GROUP
 
-GROUP = "snapshot.storage.k8s.io"
 
-
-def snapshot(name: str, claim: str = "", **spec: Any) -> Json:
-    spec = {"source": {"persistentVolumeClaimName": claim}} | spec
+def snapshot(name: str, claim: str) -> Json:
+    spec = {"source": {"persistentVolumeClaimName": claim}}
     return {"apiVersion": f"{GROUP}/v1", "kind": "VolumeSnapshot", "metadata": {"name": name}, "spec": spec}
 
 
@@ -76,3 +75,32 @@ def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, name
     eventually(lambda: not any(namespace.get("pv", one["metadata"]["name"]) for one in volumes), "the end of the volumes")
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert not quotas(release).keys() & set(map(path_of, volumes))
+
+
+def test_a_claim_binds_within_10_s_while_another_namespace_creates_and_deletes_40(
+    release: Release, namespace: Namespace
+) -> None:
+    def seconds_to_bind(name: str) -> float:
+        began_s = time.monotonic()
+        namespace.claim(name)
+        volume_of(namespace, name)
+        return time.monotonic() - began_s
+
+    seconds_to_bind("first")  # a provisioner leads
+    idle_s, busy = seconds_to_bind("idle"), release.cluster.new_namespace()
+    for number in range(40):
+        busy.claim(f"old-{number}", "1Mi")
+    creating_s = seconds_to_bind("during-creations")
+    paths = {path_of(volume_of(busy, f"old-{number}")) for number in range(40)}
+    for number in range(40):
+        busy.delete("pvc", f"old-{number}", wait=False)
+        busy.claim(f"new-{number}", "1Mi")
+    both_s = seconds_to_bind("during-both")
+    paths |= {path_of(volume_of(busy, f"new-{number}")) for number in range(40)}
+    busy.delete("namespace", busy.name)
+    eventually(lambda: busy.name not in str([one["spec"].get("claimRef") for one in busy.list("pv")]), "the end of the volumes")
+    print(
+        f"bound after {idle_s:.1f} s alone, {creating_s:.1f} s with 40 new claims, {both_s:.1f} s with 40 deleted too"
+    )
+    assert max(creating_s, both_s) < 10
+    assert not paths & quotas(release).keys()

@@ -1,9 +1,8 @@
-"""The built-in provisioner, resizer and snapshotter on the real cluster, when things go wrong."""
+"""The controller plugin on the real cluster, when things go wrong."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -14,7 +13,7 @@ from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.control_plane import S3_KEYS
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import STORE, Release
-from tests.kubernetes.test_claims import GROUP, from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
+from tests.kubernetes.test_claims import is_cut, path_of, quotas, snapshot, volume_of
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -43,9 +42,13 @@ def problem(claim: Json) -> str:
     return "".join(one["message"] for one in claim["status"].get("conditions", ()) if one["type"] == "keelfs.io/Problem")
 
 
+def wait_for_event(namespace: Namespace, claim: str, text: str) -> None:
+    eventually(lambda: any(text in event for event in namespace.events(claim)), f"an event with {text!r}")
+
+
 def wait_for_problem(namespace: Namespace, claim: str, text: str) -> None:
     namespace.wait("pvc", claim, lambda item: text in problem(item))
-    eventually(lambda: any(text in event for event in namespace.events(claim)), f"an event with {text!r}")
+    wait_for_event(namespace, claim, text)
 
 
 def wait_until_gone(namespace: Namespace, volume: Json) -> None:
@@ -66,16 +69,11 @@ def no_controller(release: Release) -> Iterator[None]:
 
 def test_a_claim_says_what_is_wrong_and_binds_once_that_is_mended(release: Release, namespace: Namespace) -> None:
     namespace.claim("data", **new_class(namespace, {"pathPattern": "shared"}))
-    wait_for_problem(namespace, "data", "claims would share a directory")
-    for secret, text in [
-        ("${pvc.name}", "only for a Secret in the user's namespace"),
-        ("of-${pvc.namespace}", f"the Secret 'of-{namespace.name}' does not exist"),
-    ]:
-        new_class(namespace, {}, secret)
-        wait_for_problem(namespace, "data", text)
+    wait_for_event(namespace, "data", "claims would share a directory")
+    new_class(namespace, {}, "of-${pvc.namespace}")
+    wait_for_event(namespace, "data", f"of-{namespace.name}")
     copy_secret(release, "keelfs-csi", f"of-{namespace.name}")
     volume = volume_of(namespace, "data")
-    namespace.wait("pvc", "data", lambda item: not problem(item))
 
     release.namespace.delete("secret", f"of-{namespace.name}")
     namespace.delete("pvc", "data")
@@ -92,9 +90,8 @@ def test_a_retained_directory_is_neither_deleted_nor_given_to_the_next_claim(rel
     namespace.delete("pvc", "data")
     namespace.delete("pv", volume["metadata"]["name"])
     namespace.claim("data", **chosen)
-    wait_for_problem(namespace, "data", "was not created for this claim")
+    wait_for_event(namespace, "data", "was not created for this claim")
     namespace.delete("pvc", "data")
-    eventually(lambda: not release.namespace.list("configmap", "keelfs.io/provisioning"), "the end of the attempt")
     assert quotas(release)[f"/soak/{namespace.name}/data"] == 1 << 30
 
 
@@ -105,24 +102,12 @@ def test_claims_end_without_a_controller_and_their_data_follows(release: Release
     content = namespace.wait("volumesnapshot", "kept", is_cut)["status"]["boundVolumeSnapshotContentName"]
     with no_controller(release):
         namespace.delete("pv", volume["metadata"]["name"], wait=False)  # before its claim, the order that leaks data
-        namespace.delete("namespace", namespace.name)
+        namespace.delete("pvc", "data")
+        namespace.delete("volumesnapshot", "kept", wait=False)
     wait_until_gone(namespace, volume)
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert path_of(volume) not in quotas(release)
     assert "snapshot-" not in release.keelfs("file", "summary", "keel://localhost/main/claims/.csi/snapshots").stdout
-
-
-def test_a_directory_whose_claim_was_deleted_before_it_got_a_volume_is_removed(release: Release, namespace: Namespace) -> None:
-    """The API server refuses the PersistentVolume, which leaves the same state as a crash after CreateVolume."""
-    topology: Json = {"allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": ["not a label"]}]}]}
-    namespace.claim("data", **new_class(namespace, BY_NAME | {"topology": "allowed"}, **topology))
-    wait_for_problem(namespace, "data", "the Kubernetes API refused")
-    path = f"/soak/{namespace.name}/data"
-    assert path in quotas(release)
-    with no_controller(release):
-        namespace.delete("pvc", "data")
-    eventually(lambda: not release.namespace.list("configmap", "keelfs.io/provisioning"), "the end of the attempt")
-    assert path not in quotas(release)
 
 
 def test_many_claims_bind_while_the_leading_controller_is_killed(release: Release, namespace: Namespace) -> None:
@@ -130,7 +115,8 @@ def test_many_claims_bind_while_the_leading_controller_is_killed(release: Releas
     for name in names:
         namespace.claim(name, "1Mi", **chosen)
         if name == "claim-20":
-            leader = release.namespace.get("lease", "keelfs-controller")["spec"]["holderIdentity"]
+            volume_of(namespace, names[0])  # so there is a leader
+            leader = release.namespace.get("lease", "provisioner-csi-keelfs-io")["spec"]["holderIdentity"]
             pod = release.namespace.get("pod", leader)
             container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
             release.cluster.nodes[pod["spec"]["nodeName"]].run("ctr", "-n", "k8s.io", "tasks", "kill", "-s", "KILL", container)
@@ -141,53 +127,7 @@ def test_many_claims_bind_while_the_leading_controller_is_killed(release: Releas
     for volume in volumes:
         wait_until_gone(namespace, volume)
     assert not [path for path in quotas(release) if path.startswith(f"/soak/{namespace.name}/")]
-    assert not release.namespace.list("configmap", "keelfs.io/provisioning")
     release.wait()
-
-
-def test_another_namespace_cannot_restore_or_clone(release: Release, namespace: Namespace) -> None:
-    namespace.claim("data")
-    volume = volume_of(namespace, "data")
-    namespace.apply(snapshot("secret", "data"))
-    content = namespace.wait("volumesnapshot", "secret", is_cut)["status"]["boundVolumeSnapshotContentName"]
-    thief = release.cluster.new_namespace()
-    thief.claim("alias", volumeName=volume["metadata"]["name"])
-    thief.apply(snapshot("by-content", source={"volumeSnapshotContentName": content}), snapshot("by-claim", "alias"))
-    thief.wait("volumesnapshot", "by-content", lambda item: "belongs to another" in str(item.get("status")))
-    thief.wait("volumesnapshot", "by-claim", lambda item: "is not bound" in str(item.get("status")))
-    forged = {"status": {"boundVolumeSnapshotContentName": content, "readyToUse": True}}
-    thief.kubectl("patch", "volumesnapshot", "by-content", "--subresource=status", "--type=merge", "-p", json.dumps(forged))
-    thief.claim("restored", dataSource=from_snapshot("by-content"))
-    thief.claim("cloned", dataSource={"kind": "PersistentVolumeClaim", "name": "alias"})
-    wait_for_problem(thief, "restored", "is not ready")
-    wait_for_problem(thief, "cloned", "is not bound")
-    thief.delete("namespace", thief.name)
-    namespace.claim("restored", dataSource=from_snapshot("secret"))
-    volume_of(namespace, "restored")
-
-
-def test_an_administrator_gives_a_retained_snapshot_to_another_name(release: Release, namespace: Namespace) -> None:
-    head = {"apiVersion": f"{GROUP}/v1", "metadata": {"name": namespace.name}}
-    namespace.apply(head | {"kind": "VolumeSnapshotClass", "driver": "csi.keelfs.io", "deletionPolicy": "Retain"})
-    namespace.apply(snapshot("first", "data", volumeSnapshotClassName=namespace.name))  # before its claim exists
-    namespace.claim("data")
-    name = namespace.wait("volumesnapshot", "first", is_cut)["status"]["boundVolumeSnapshotContentName"]
-    old = namespace.get("volumesnapshotcontent", name)
-    namespace.delete("volumesnapshot", "first")
-    namespace.delete("volumesnapshotcontent", name)
-    spec = {
-        "driver": "csi.keelfs.io",
-        "deletionPolicy": "Delete",
-        "source": {"snapshotHandle": old["status"]["snapshotHandle"]},
-        "volumeSnapshotRef": {"name": "second", "namespace": namespace.name},
-    }
-    metadata = {"name": namespace.name, "annotations": old["metadata"]["annotations"]}
-    namespace.apply(head | {"kind": "VolumeSnapshotContent", "metadata": metadata, "spec": spec})
-    namespace.apply(snapshot("second", source={"volumeSnapshotContentName": namespace.name}))
-    namespace.claim("restored", dataSource=from_snapshot("second"))
-    volume_of(namespace, "restored")
-    namespace.delete("volumesnapshot", "second")
-    eventually(lambda: not namespace.get("volumesnapshotcontent", namespace.name), "the end of the content")
 
 
 def test_an_ephemeral_volume_waits_for_its_pod_and_goes_with_it(release: Release, namespace: Namespace) -> None:
@@ -221,7 +161,7 @@ def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace
 
 def test_a_claim_reports_that_it_is_full_or_missing(release: Release, namespace: Namespace) -> None:
     usual = release.namespace.get("deployment", "keelfs-controller")["spec"]["template"]["spec"]["containers"]
-    often = [usual[0] | {"args": [*usual[0]["args"], "--check-interval=2s"]}]
+    often = [usual[0] | {"args": [*usual[0]["args"], "--check-interval=2s"]}, *usual[1:]]
     release.namespace.patch("deployment", "keelfs-controller", {"spec": {"template": {"spec": {"containers": often}}}})
     try:
         namespace.claim("data", "1Mi")

@@ -6,20 +6,23 @@ cannot know which cluster they mean.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, TypeVar
 
 from grpc import StatusCode
 
 from keelfs.csi import names
 from keelfs.csi.controller import catalog, own_volumes, snapshots, volumes
 from keelfs.csi.controller.handles import Handle, HandleKind, joined
+from keelfs.csi.controller.shares import Shares
 from keelfs.csi.controller.tree import opened
 from keelfs.csi.parameters import ClassParameters, Strings
 from keelfs.csi.secret import Secret
 from keelfs.csi.serving import CsiError, OneAtATime, require, unsupported
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
+
+T = TypeVar("T")
 
 _RPC: Final = csi.ControllerServiceCapability.RPC
 _CAPABILITIES: Final = (
@@ -32,26 +35,33 @@ _OWN_VOLUME: Final = (
 
 
 class Controller(csi_pb2_grpc.ControllerServicer):
-    """Every call raises ClientError. The built-in controllers call it directly, without a context."""
+    """Every call raises ClientError."""
 
     def __init__(self) -> None:
         self._operations = OneAtATime()
+        self._shares = Shares()
 
     async def close(self) -> None:
         await self._operations.close()
 
+    async def _run(self, handle: Handle, secret: Secret, operation: Callable[[], Awaitable[T]], namespace: str = "") -> T:
+        """Only a call that creates something names its namespace. The others have one share for each class's directory."""
+        tenant = secret.servers, namespace or (handle.volume, handle.directory)
+        return await self._operations.run(str(handle), lambda: self._shares.run(tenant, operation))
+
     async def ControllerGetCapabilities(
-        self, request: csi.ControllerGetCapabilitiesRequest, context: object = None
+        self, request: csi.ControllerGetCapabilitiesRequest, context: object
     ) -> csi.ControllerGetCapabilitiesResponse:
         offered = [csi.ControllerServiceCapability(rpc=_RPC(type=one)) for one in _CAPABILITIES]
         return csi.ControllerGetCapabilitiesResponse(capabilities=offered)
 
-    async def CreateVolume(self, request: csi.CreateVolumeRequest, context: object = None) -> csi.CreateVolumeResponse:
+    async def CreateVolume(self, request: csi.CreateVolumeRequest, context: object) -> csi.CreateVolumeResponse:
         wanted, secret = _volume_request(request), Secret.parse(request.secrets)
         handle, given = wanted.handle, wanted.parameters
         made = csi.Volume(volume_id=str(handle), accessible_topology=_topology(given, request.accessibility_requirements))
         create = own_volumes.create if given.store else volumes.create
-        made.capacity_bytes = await self._operations.run(str(handle), lambda: create(secret, wanted))
+        namespace = request.parameters.get(names.CLAIM_NAMESPACE, "")
+        made.capacity_bytes = await self._run(handle, secret, lambda: create(secret, wanted), namespace)
         made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, wanted.path))
         others = {key: request.parameters.get(key) for key in (names.CLAIM_NAME, names.CLAIM_NAMESPACE)}
         made.volume_context.update({key: value for key, value in (others | {"directory": handle.directory}).items() if value})
@@ -59,26 +69,26 @@ class Controller(csi_pb2_grpc.ControllerServicer):
             made.content_source.CopyFrom(request.volume_content_source)
         return csi.CreateVolumeResponse(volume=made)
 
-    async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: object = None) -> csi.DeleteVolumeResponse:
+    async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: object) -> csi.DeleteVolumeResponse:
         require(request, "volume_id")
         if handle := Handle.parse(request.volume_id, HandleKind.VOLUME):
             secret, delete = Secret.parse(request.secrets), own_volumes.delete if handle.has_own_volume else volumes.delete
-            await self._operations.run(str(handle), lambda: delete(secret, handle))
+            await self._run(handle, secret, lambda: delete(secret, handle))
         return csi.DeleteVolumeResponse()
 
     async def ControllerExpandVolume(
-        self, request: csi.ControllerExpandVolumeRequest, context: object = None
+        self, request: csi.ControllerExpandVolumeRequest, context: object
     ) -> csi.ControllerExpandVolumeResponse:
         require(request, "volume_id", "capacity_range")
         require(request.capacity_range, "limit_bytes" if request.capacity_range.limit_bytes else "required_bytes")
         _require_supported([request.volume_capability] if request.HasField("volume_capability") else [])
         capacity, handle = _capacity(request.capacity_range), _handle(request.volume_id, HandleKind.VOLUME)
         secret = Secret.parse(request.secrets)
-        quota = await self._operations.run(str(handle), lambda: volumes.expand(secret, handle, capacity))
+        quota = await self._run(handle, secret, lambda: volumes.expand(secret, handle, capacity))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=quota)
 
     async def ValidateVolumeCapabilities(
-        self, request: csi.ValidateVolumeCapabilitiesRequest, context: object = None
+        self, request: csi.ValidateVolumeCapabilitiesRequest, context: object
     ) -> csi.ValidateVolumeCapabilitiesResponse:
         """Confirms the capabilities only, not the context and the parameters."""
         require(request, "volume_id", "volume_capabilities")
@@ -91,24 +101,24 @@ class Controller(csi_pb2_grpc.ControllerServicer):
             answer.confirmed.volume_capabilities.extend(request.volume_capabilities)
         return answer
 
-    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: object = None) -> csi.CreateSnapshotResponse:
+    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: object) -> csi.CreateSnapshotResponse:
         require(request, "source_volume_id", "name")
         Strings.parse(request.parameters)  # a snapshot class has no settings
         source, secret = _handle(request.source_volume_id, HandleKind.VOLUME), Secret.parse(request.secrets)
         if source.has_own_volume:
             raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
-        key = str(source.snapshot(request.name))
-        made = await self._operations.run(key, lambda: snapshots.create(secret, source, request.name))
+        handle, namespace = source.snapshot(request.name), request.parameters.get(names.SNAPSHOT_NAMESPACE, "")
+        made = await self._run(handle, secret, lambda: snapshots.create(secret, source, request.name), namespace)
         return csi.CreateSnapshotResponse(snapshot=made)
 
-    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object = None) -> csi.DeleteSnapshotResponse:
+    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object) -> csi.DeleteSnapshotResponse:
         require(request, "snapshot_id")
         if handle := Handle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
             secret = Secret.parse(request.secrets)
-            await self._operations.run(str(handle), lambda: volumes.delete(secret, handle))
+            await self._run(handle, secret, lambda: volumes.delete(secret, handle))
         return csi.DeleteSnapshotResponse()
 
-    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: object = None) -> csi.GetSnapshotResponse:
+    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: object) -> csi.GetSnapshotResponse:
         require(request, "snapshot_id")
         handle = _handle(request.snapshot_id, HandleKind.SNAPSHOT)
         return csi.GetSnapshotResponse(snapshot=await snapshots.get(Secret.parse(request.secrets), handle))
@@ -167,6 +177,7 @@ def _topology(given: ClassParameters, wanted: csi.TopologyRequirement) -> list[c
         return []
     places = list(wanted.requisite) if given.topology == "allowed" else [*wanted.preferred, *wanted.requisite][:1]
     if not places or not all(place.segments for place in places):
-        needs = "allowedTopologies" if given.topology == "allowed" else "WaitForFirstConsumer, and topologyKeys in the chart"
-        raise CsiError(StatusCode.INVALID_ARGUMENT, f"a class with topology: {given.topology} needs {needs}")
+        needs = "allowedTopologies" if given.topology == "allowed" else "WaitForFirstConsumer"
+        why = f"a class with topology: {given.topology} needs {needs}, and topologyKeys in the chart"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
     return places

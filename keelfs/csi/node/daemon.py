@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.csi.node.host import Host
 from keelfs.csi.node.mounts import Mounts
-from keelfs.csi.node.registration import registered
 from keelfs.csi.node.service import NodeService
 from keelfs.csi.serving import serving
 from keelfs.protos import csi_pb2_grpc
@@ -23,20 +22,15 @@ _log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager
-async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
+async def running(host: Host, topology_keys: Sequence[str] = ()) -> AsyncIterator[None]:
     """Serve PLUGIN_DIR/csi.sock. It starts without the API server, and has the spare descriptors on entry.
-    Raises ClientError."""
+    `topology_keys`: the labels that say where the node is. Raises ClientError."""
     mounts, times = Mounts(host), host.times
-    service, endpoint = NodeService(host, mounts), host.plugin_dir / "csi.sock"
+    service, endpoint = NodeService(host, mounts, topology_keys), host.plugin_dir / "csi.sock"
     try:
         mounts.load()
     except OSError as error:
         raise ClientError(f"cannot use {error.filename}: {error.strerror}; run the CSI node plugin as root") from error
-
-    async def offer() -> None:
-        refused = asyncio.Event()
-        async with registered(host.kubelet_dir, endpoint, refused):
-            await refused.wait()
 
     jobs: list[tuple[Callable[[], Awaitable[None]], float]] = [
         (host.read_settings, times.settings_s),
@@ -45,16 +39,14 @@ async def running(host: Host, *, register: bool = True) -> AsyncIterator[None]:
         (mounts.renew_keys, times.report_s),
         (mounts.remove_leftovers, times.maintenance_s),
         (host.forget_labels, times.maintenance_s),
-        *([(offer, _AGAIN_S)] if register else []),
     ]
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(mounts.close)
         stack.push_async_callback(service.close)
         for mount in mounts:
             await mount.spare_sought.wait()
-        await stack.enter_async_context(
-            serving(endpoint, lambda server: csi_pb2_grpc.add_NodeServicer_to_server(service, server), topology=True)
-        )
+        add = csi_pb2_grpc.add_NodeServicer_to_server
+        await stack.enter_async_context(serving(endpoint, lambda server: add(service, server), topology=bool(topology_keys)))
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         for job, every_s in jobs:
             stack.callback(tasks.create_task(_repeat(job, every_s)).cancel)

@@ -27,6 +27,8 @@ from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from keelfs.csi.node.host import Host
     from keelfs.csi.node.mount import Mount
     from keelfs.csi.node.mounts import Mounts
@@ -40,6 +42,7 @@ _CAPABILITIES: Final = (
     _RPC.VOLUME_MOUNT_GROUP,
 )
 _POD_FIELDS: Final = {"name": names.POD_NAME, "namespace": names.POD_NAMESPACE, "uid": names.POD_UID}
+_NOWHERE: Final = {f"{names.PREFIX}topology": "none"}  # a driver that advertises topology must return one
 _NUMBER_MAX: Final = 2**63 - 1
 _NO_USER_NAMESPACES: Final = (
     "a pod with hostUsers: false cannot use KeelFS volumes, because KeelFS has no ID-mapped mounts; "
@@ -52,9 +55,10 @@ _log = get_logger(__name__)
 class NodeService(csi_pb2_grpc.NodeServicer):
     """One call at a time stages or unstages a volume, and one works on a target."""
 
-    def __init__(self, host: Host, mounts: Mounts) -> None:
+    def __init__(self, host: Host, mounts: Mounts, topology_keys: Sequence[str]) -> None:
         self._host = host
         self._mounts = mounts
+        self._topology_keys = topology_keys
         self._calls = OneAtATime()
         self._binding: set[str] = set()
         self._asked_s: dict[str, float] = {}  # by volume that is not ready: when its last call ended
@@ -72,9 +76,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: object) -> csi.NodeGetInfoResponse:
         await self._host.read_settings()
-        labels, keys = self._host.labels, self._host.settings.topology_keys
+        labels, keys = self._host.labels, self._topology_keys
         segments = {key: labels[key] for key in keys if key in labels}
-        topology = csi.Topology(segments=segments) if segments else None
+        topology = csi.Topology(segments=segments or _NOWHERE) if keys else None
         return csi.NodeGetInfoResponse(node_id=self._host.name, accessible_topology=topology)
 
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: object) -> csi.NodeStageVolumeResponse:

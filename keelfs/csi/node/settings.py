@@ -33,7 +33,6 @@ class NodeSettings(_Layer):
     cache_dirs: tuple[str, ...] = ()  # which `cache: hostPath:...` may name
     image_pull_secrets: tuple[str, ...] = ()
     priority_class_name: str = "system-node-critical"
-    topology_keys: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, text: bytes, labels: Mapping[str, str]) -> Self:

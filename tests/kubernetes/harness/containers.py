@@ -12,8 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import yaml
+
 from keelfs import __version__
 from tests.debian import run
+from tests.kubernetes.harness.chart import CHART
 from tests.kubernetes.harness.programs import CACHE
 from tests.kubernetes.harness.site import ROOT
 
@@ -38,6 +41,11 @@ RUN --mount=type=bind,target=/tools cp -rn /tools/usr / && ls /usr/bin/{" /usr/b
     && mkdir -p /usr/share/git-core/templates
 CMD ["sh", "-c", "trap exit TERM; sleep 2147483647 & wait"]
 """
+_STAND_INS: Final = "tests/kubernetes/stand_ins"
+_STAND_IN: Final = f"""COPY --chmod=755 *.py /opt/stand-ins/{_STAND_INS}/
+ENV PYTHONPATH=/opt/stand-ins
+ENTRYPOINT ["python3", "-m", "tests.kubernetes.stand_ins", "ROLE"]
+"""
 
 
 @contextlib.contextmanager
@@ -59,7 +67,11 @@ def build(archive: Path) -> None:
         layout, tools = Path(name, "layout"), Path(name, "tools")
         run(*BUILD, "--target", "system", "--tag", _SYSTEM)
         _copy_tools(tools)
-        images = {
+        sidecars = {
+            sidecar["image"]: _derive(f"FROM {keelfs}\n{_STAND_IN.replace('ROLE', role)}", ROOT / _STAND_INS)
+            for role, sidecar in yaml.safe_load((CHART / "values.yaml").read_text())["sidecars"].items()
+        }
+        images = sidecars | {
             KEELFS: _derive(f"FROM {keelfs}\nENV {_CACHE_FREE}", tools),
             KEELFS_NEXT: _derive(f"FROM {keelfs}\nENV {_CACHE_FREE} IMAGE_TAG=next", tools),
             WORKLOAD: _derive(_WORKLOAD, tools),
@@ -76,7 +88,7 @@ def build(archive: Path) -> None:
                 source,
                 f"oci:{layout}:{image}",
             )
-        run("buildah", "rmi", images[KEELFS], images[KEELFS_NEXT])
+        run("buildah", "rmi", images[KEELFS], images[KEELFS_NEXT], *sidecars.values())
         run("tar", "-cf", archive, "-C", layout, ".")
 
 

@@ -6,6 +6,7 @@ import json
 import subprocess
 from typing import Final
 
+from tests.kubernetes.harness import snapshots
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.chart import CHART
 from tests.kubernetes.harness.cluster import Kubernetes
@@ -19,6 +20,8 @@ VALUES: Final = {
     "store": {"url": STORE, "secret": "bucket"},
     "meta": {"antiAffinity": "preferred", "minReadySeconds": 0},
     "webhook": {"enabled": True, "replicas": 1},
+    "snapshotClass": {"enabled": True},
+    "topologyKeys": ["kubernetes.io/hostname"],
 }
 
 
@@ -31,6 +34,7 @@ class Release:
 
     def install(self, values: Json | None = None) -> None:
         """Install or upgrade with VALUES and these, and wait until everything is ready. Earlier values are forgotten."""
+        snapshots.install(self.cluster)
         self.cluster.new_namespace(self.namespace.name)
         self.namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
         usual = self.cluster.site.directory / "values.json"

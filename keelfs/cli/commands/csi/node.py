@@ -23,9 +23,9 @@ def node(
     kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
     key_dir: Annotated[Path, typer.Option(help="Directory in memory for the Secrets of mounts.")] = Path("/run/keelfs-csi"),
     ready_file: Annotated[Path | None, typer.Option(help="Create this file once mounts can survive their pods.")] = None,
-    external_registrar: Annotated[
-        bool, typer.Option("--external-registrar", help="Leave the registration with the kubelet to the standard sidecar.")
-    ] = False,
+    topology_keys: Annotated[
+        list[str] | None, typer.Option("--topology-key", help="Label that says where this node is. Repeat it for more.")
+    ] = None,
 ) -> None:
     """Serve the CSI node service, and run a mount pod for each mount of this node."""
     from keelfs.csi.api import Api
@@ -46,7 +46,7 @@ def node(
             stack.push_async_callback(client.close)
             cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
             host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster)
-            await stack.enter_async_context(running(host, register=not external_registrar))
+            await stack.enter_async_context(running(host, topology_keys or ()))
             if ready_file is not None:
                 ready_file.touch()
                 stack.callback(ready_file.unlink, missing_ok=True)

@@ -1,0 +1,119 @@
+"""Tells the owner of a claim when its directory is almost full or has disappeared, even if no pod uses it.
+
+The standard health monitor cannot do this, because its calls carry no Secret. One list of quotas for each Secret and KeelFS
+volume covers all its claims. Every replica checks: only the one that changes a claim's condition sends the event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections import defaultdict
+from typing import Final, NamedTuple
+
+from keelfs.base.console import size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
+from keelfs.csi import secret
+from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, SECRET, Api, Json, timestamp
+from keelfs.csi.controller.tree import admin_of
+from keelfs.csi.names import DRIVER, PROBLEM
+from keelfs.protos import admin_pb2
+
+_FULL: Final = 0.9
+_MESSAGE_MAX: Final = 1024
+#: In these annotations of a PersistentVolume, the provisioner keeps the name and the namespace of its Secret.
+_SECRET: Final = "volume.kubernetes.io/provisioner-deletion-secret-"
+
+_log = get_logger(__name__)
+
+
+class _Source(NamedTuple):
+    """Of a list of quotas."""
+
+    secret_name: str
+    secret_namespace: str
+    volume: str
+
+
+async def check_every(api: Api, interval_s: float) -> None:
+    """Until it is cancelled."""
+    while True:
+        await asyncio.sleep(interval_s)
+        try:
+            await check(api)
+        except ClientError as error:
+            _log.warning("cannot list the claims", why=str(error))
+
+
+async def check(api: Api) -> None:
+    """Check all provisioned claims. Raises ClientError if Kubernetes does not list them."""
+    problems: dict[str, tuple[str, str]] = {}
+    for source, paths in (await _paths(api)).items():
+        try:
+            quotas = await _quotas(api, source)
+        except ClientError as error:
+            _log.warning("cannot check the claims", volume=source.volume, why=str(error))
+        except Exception:  # one odd Secret or server must not stop the controller
+            _log.exception("cannot check the claims", volume=source.volume)
+        else:
+            problems |= {name: problem(path, quotas.get(path)) for name, path in paths.items()}
+    async for page in api.pages(CLAIM):
+        for claim in page.items:
+            name = claim["spec"].get("volumeName")
+            if name in problems and claim["status"].get("phase") == "Bound":
+                try:
+                    await _report(api, claim, *problems[name])
+                except ClientError as error:
+                    _log.warning("cannot report the health of a claim", volume=name, why=str(error))
+
+
+def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
+    """A reason and a message; both are empty if the claim is healthy."""
+    if quota is None:
+        return "VolumeMissing", f"{path} was moved or removed, or has lost its quota; ask an administrator to restore it"
+    if quota.limits.bytes and quota.bytes_used >= _FULL * quota.limits.bytes:
+        return (
+            "VolumeNearlyFull",
+            f"{_FULL:.0%} of {size_text(quota.limits.bytes)} is used; delete files, or request more storage",
+        )
+    if quota.limits.inodes and quota.files + quota.dirs >= _FULL * quota.limits.inodes:
+        return "VolumeNearlyFull", f"{_FULL:.0%} of {quota.limits.inodes} inodes is used; delete files, or ask an administrator"
+    return "", ""
+
+
+async def _paths(api: Api) -> dict[_Source, dict[str, str]]:
+    """The path of each provisioned PersistentVolume, by its name."""
+    found: dict[_Source, dict[str, str]] = defaultdict(dict)
+    async for page in api.pages(PERSISTENT_VOLUME):
+        for volume in page.items:
+            notes, csi = volume["metadata"].get("annotations", {}), volume["spec"].get("csi", {})
+            place = csi.get("volumeAttributes", {})
+            source = _Source(notes.get(f"{_SECRET}name", ""), notes.get(f"{_SECRET}namespace", ""), place.get("volume", ""))
+            if csi.get("driver") == DRIVER and all(source) and place.get("path"):
+                found[source][volume["metadata"]["name"]] = f"/{place['path']}"
+    return found
+
+
+async def _quotas(api: Api, source: _Source) -> dict[str, admin_pb2.Quota]:
+    """By path."""
+    found = await api.get(SECRET, source.secret_name, source.secret_namespace)
+    with admin_of(secret.Secret.parse(secret.values(found) if found else {})) as admin:
+        return await asyncio.to_thread(lambda: {os.fsdecode(one.path): one for one in admin.quotas(source.volume)})
+
+
+async def _report(api: Api, claim: Json, reason: str, message: str) -> None:
+    """Set the claim's condition, or remove it if `reason` is empty."""
+    metadata, message = claim["metadata"], message[:_MESSAGE_MAX]
+    known: Json = next((one for one in claim["status"].get("conditions", ()) if one["type"] == PROBLEM), {})
+    if (known.get("reason", ""), known.get("message", "")) == (reason, message):
+        return
+    condition = {"status": "True", "reason": reason, "message": message, "lastTransitionTime": timestamp(time.time())}
+    changes = {
+        "metadata": {"resourceVersion": metadata["resourceVersion"]},
+        "status": {"conditions": [{"type": PROBLEM, **(condition if reason else {"$patch": "delete"})}]},
+    }
+    await api.patch(CLAIM, metadata["name"], metadata["namespace"], changes, status=True, strategic=True)
+    if reason and reason != known.get("reason"):
+        await api.event(claim, reason, message, warning=True)

@@ -1,0 +1,46 @@
+"""Shares the controller among tenants.
+
+A standard sidecar serves all namespaces from one queue, with 100 workers. So each tenant runs only a few operations at a time,
+and may keep only some of the workers waiting. The sidecar repeats a refused call later, and meanwhile serves the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from grpc import StatusCode
+
+from keelfs.csi.serving import CsiError
+
+T = TypeVar("T")
+
+RUNNING_MAX: Final = 4
+ADMITTED_MAX: Final = 48
+
+
+@dataclass(slots=True)
+class _Share:
+    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(RUNNING_MAX))
+    admitted: int = 0  # running or waiting
+
+
+class Shares:
+    def __init__(self) -> None:
+        self._by_tenant: dict[Hashable, _Share] = {}
+
+    async def run(self, tenant: Hashable, operation: Callable[[], Awaitable[T]]) -> T:
+        """Raises what the operation raises, or CsiError (ABORTED) if too many of this tenant wait."""
+        share = self._by_tenant.setdefault(tenant, _Share())
+        if share.admitted >= ADMITTED_MAX:
+            raise CsiError(StatusCode.ABORTED, f"{ADMITTED_MAX} similar operations are in progress; wait for the next attempt")
+        share.admitted += 1
+        try:
+            async with share.turns:
+                return await operation()
+        finally:
+            share.admitted -= 1
+            if not share.admitted:
+                del self._by_tenant[tenant]

@@ -1,0 +1,48 @@
+"""The kinds, annotations and finalizers by which the standard controllers work together."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from keelfs.csi.api import Api, Json, Kind
+
+SNAPSHOT: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots")
+SNAPSHOT_CLASS: Final = Kind(SNAPSHOT.api_version, "VolumeSnapshotClass", "volumesnapshotclasses")
+CONTENT: Final = Kind(SNAPSHOT.api_version, "VolumeSnapshotContent", "volumesnapshotcontents")
+
+CONTENT_FINALIZER: Final = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"
+BEING_DELETED: Final = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
+SECRET_OF_CONTENT: Final = "snapshot.storage.kubernetes.io/deletion-secret-"
+
+
+def at(one: Json | None, *keys: str) -> Any:
+    """A nested field; None if it is missing."""
+    found: Any = one
+    for key in keys:
+        found = found.get(key) if found else None
+    return found
+
+
+def reference_to(one: Json) -> Json:
+    metadata = {key: one["metadata"][key] for key in ("name", "namespace", "uid")}
+    return {"apiVersion": one["apiVersion"], "kind": one["kind"], **metadata}
+
+
+def secret_in(strings: Json | None, prefix: str) -> Json:
+    """The name and namespace of a Secret, from parameters or annotations; empty if they name none."""
+    return {key: value for key in ("name", "namespace") if (value := at(strings, prefix + key))}
+
+
+def prefixed(prefix: str, strings: Json) -> Json:
+    return {prefix + key: value for key, value in strings.items()}
+
+
+def has_finalizer(one: Json, name: str) -> bool:
+    return name in one["metadata"].get("finalizers", ())
+
+
+async def set_finalizer(api: Api, kind: Kind, one: Json, name: str, *, present: bool) -> None:
+    """By an update, which needs more rights than a patch of the status."""
+    if has_finalizer(one, name) != present:
+        others = [each for each in one["metadata"].get("finalizers", ()) if each != name]
+        await api.replace(kind, one | {"metadata": one["metadata"] | {"finalizers": others + [name] * present}})

@@ -1,0 +1,83 @@
+"""The standard CSI sidecars in the chart, and what the node plugin tells them. No cluster is needed."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+import grpc
+import pytest
+import yaml
+
+from keelfs.csi.node.daemon import running
+from keelfs.csi.node.host import Host
+from keelfs.csi.serving import Identity
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import csi_pb2_grpc
+from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, rendered
+from tests.kubernetes.stand_ins import flags, registrar
+
+
+def arguments(manifests: str) -> dict[str, list[str]]:
+    """Of the driver's containers, by name."""
+    pods = [one for one in yaml.safe_load_all(manifests) if one and one["kind"] in ("Deployment", "DaemonSet")]
+    return {each["name"]: each.get("args", []) for one in pods for each in one["spec"]["template"]["spec"]["containers"]}
+
+
+def test_each_sidecar_gets_only_flags_that_it_has() -> None:
+    found = arguments(MANIFESTS.read_text())
+    given = {role: flags.parse(role, found[role]) for role in ("provisioner", "resizer", "snapshotter", "registrar")}
+    assert all(given[role].leader_election for role in ("provisioner", "resizer", "snapshotter"))
+    assert given["provisioner"].extra_create_metadata
+    with pytest.raises(SystemExit):
+        flags.parse("resizer", found["provisioner"])
+
+
+def test_the_defaults_need_no_snapshot_crds() -> None:
+    assert "apiVersion: snapshot." not in MANIFESTS.read_text()
+
+
+@pytest.mark.usefixtures("tools")
+def test_both_plugins_advertise_topology_or_neither() -> None:
+    without, found = arguments(MANIFESTS.read_text()), arguments(rendered("topologyKeys={zone}"))
+    assert "topology" not in str(without["controller"] + without["node"])
+    assert "--topology" in found["controller"]
+    assert "--topology-key=zone" in found["node"]
+
+
+@pytest.mark.usefixtures("tools")
+@pytest.mark.parametrize(
+    "name", ["controller.builtin", "controller.extraContainers", "node.registrarImage", "snapshots.builtin"]
+)
+def test_a_value_for_the_built_in_parts_of_0_2_is_refused_with_advice(name: str) -> None:
+    assert f"{name} no longer exists" in helm("template", "keelfs", str(CHART), *EXAMPLE, f"--set={name}=false").stderr
+
+
+@pytest.mark.parametrize(
+    ("keys", "segments"), [([], {}), (["zone", "rack"], {"zone": "north"}), (["rack"], {"keelfs.io/topology": "none"})]
+)
+async def test_a_node_registers_and_returns_a_topology_if_it_advertises_one(
+    home: Path, keys: list[str], segments: dict[str, str]
+) -> None:
+    (home / "settings.json").write_text("{}")
+    cluster: Any = AsyncMock(**{"node.return_value": {"labels": {"zone": "north"}}})
+    host, request = Host("node1", home, home / "keys", home / "settings.json", cluster), csi.GetPluginCapabilitiesRequest()
+    path = f"{host.plugin_dir}/csi.sock"
+    words = [f"--csi-address={path}", "--kubelet-registration-path=/p", f"--plugin-registration-path={home}"]
+    async with (
+        running(host, keys),
+        grpc.aio.insecure_channel(f"unix:{path}") as plugin,
+        grpc.aio.insecure_channel(f"unix:{home}/csi.keelfs.io-reg.sock", [("grpc.initial_reconnect_backoff_ms", 100)]) as offer,
+        asyncio.TaskGroup() as tasks,
+    ):
+        registering = tasks.create_task(registrar.run(flags.parse("registrar", words)))
+        told = await offer.unary_unary("/pluginregistration.Registration/GetInfo")(b"", wait_for_ready=True, timeout=60)
+        offered = await csi_pb2_grpc.IdentityStub(plugin).GetPluginCapabilities(request)
+        info = await csi_pb2_grpc.NodeStub(plugin).NodeGetInfo(csi.NodeGetInfoRequest())
+        registering.cancel()
+    assert told == b'\n\tCSIPlugin\x12\rcsi.keelfs.io\x1a\x02/p"\x051.0.0'
+    assert not (home / "csi.keelfs.io-reg.sock").exists()
+    assert offered == await Identity(topology=bool(segments)).GetPluginCapabilities(request, None)
+    assert dict(info.accessible_topology.segments) == segments
