@@ -49,14 +49,16 @@ class Sidecar:
         """`secret_name`: a name and a namespace. Raises ClientError."""
         if secret_name:
             if not (found := await self.api.get(SECRET, **secret_name)):
-                raise ClientError(f'secrets "{secret_name["name"]}" not found')
+                why = 'error getting secret {name} in namespace {namespace}: secrets "{name}" not found'
+                raise ClientError(why.format(**secret_name))
             fields["secrets"] = secret.values(found)
         stub = (csi_pb2_grpc.IdentityStub if "Plugin" in method else csi_pb2_grpc.ControllerStub)(self._channel)
         request = getattr(csi, f"{method}Request")(**fields)
         try:
             return await getattr(stub, method)(request, timeout=self.given.timeout, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
-            raise ClientError(f"rpc error: code = {error.code().name} desc = {error.details()}") from None
+            code = error.code().name.title().replace("_", "")
+            raise ClientError(f"rpc error: code = {code} desc = {error.details()}") from None
 
     async def serve(self, workers: int, *duties: Duty) -> None:
         """Work while this pod leads."""
