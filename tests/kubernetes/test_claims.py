@@ -99,8 +99,6 @@ def test_a_claim_binds_within_10_s_while_another_namespace_creates_and_deletes_4
     paths |= {path_of(volume_of(busy, f"new-{number}")) for number in range(40)}
     busy.delete("namespace", busy.name)
     eventually(lambda: busy.name not in str([one["spec"].get("claimRef") for one in busy.list("pv")]), "the end of the volumes")
-    print(
-        f"bound after {idle_s:.1f} s alone, {creating_s:.1f} s with 40 new claims, {both_s:.1f} s with 40 deleted too"
-    )
+    print(f"bound after {idle_s:.1f} s alone, {creating_s:.1f} s with 40 new claims, {both_s:.1f} s with 40 deleted too")
     assert max(creating_s, both_s) < 10
     assert not paths & quotas(release).keys()
