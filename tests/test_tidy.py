@@ -110,8 +110,9 @@ def test_no_test_empties_the_caches_of_the_machine() -> None:
     assert lines_with(r"drop_caches|os\.sync\(", "tests", f":!{relative(Path(__file__))}") == []
 
 
-#: The last two run in a container, where they cannot import the first.
+#: All but the first run in a container, where they cannot import the first.
 MAY_SLEEP = {"tests/waiting.py", "tests/kubernetes/harness/node_init.py", "tests/kubernetes/training_loop.py"}
+MAY_SLEEP |= {"tests/kubernetes/stand_ins/sidecar.py"}  # its limit of requests, and its election
 
 
 def test_no_test_sleeps() -> None:
