@@ -236,6 +236,14 @@ class AdminClient:
         request = activity_pb2.HistoryRequest(volume=volume, span_s=span_s)
         return self._call("Activity.History", request, reads=True)  # type: ignore[no-any-return]
 
+    def timeline(self) -> activity_pb2.TimelineReply:
+        """What all mounts did in the last hour, as far as the present leader has seen it."""
+        return self._call("Activity.Timeline", activity_pb2.TimelineRequest(), reads=True)  # type: ignore[no-any-return]
+
+    def nearly_full(self) -> list[activity_pb2.Limit]:
+        """The volumes and directories that use at least 90% of a hard limit."""
+        return list(self._call("Activity.NearlyFull", activity_pb2.NearlyFullRequest(), reads=True).limits)
+
     # one node
 
     def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:

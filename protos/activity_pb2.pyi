@@ -147,6 +147,7 @@ class Directory(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     INODES_PER_S_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
+    PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     ino: _builtins.int
     path: _builtins.bytes
@@ -158,6 +159,8 @@ class Directory(_message.Message):
     inodes_per_s: _builtins.float
     bytes: _builtins.int
     """of everything below it"""
+    persistent_volume: _builtins.str
+    """of Kubernetes, that it belongs to, if any"""
     def __init__(
         self,
         *,
@@ -169,10 +172,11 @@ class Directory(_message.Message):
         bytes_per_s: _builtins.float = ...,
         inodes_per_s: _builtins.float = ...,
         bytes: _builtins.int = ...,
+        persistent_volume: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_per_s", b"bytes_per_s", "changes_per_s", b"changes_per_s", "ino", b"ino", "inodes_per_s", b"inodes_per_s", "mounts", b"mounts", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_per_s", b"bytes_per_s", "changes_per_s", b"changes_per_s", "ino", b"ino", "inodes_per_s", b"inodes_per_s", "mounts", b"mounts", "path", b"path", "persistent_volume", b"persistent_volume", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -188,6 +192,7 @@ class Hint(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
     cause: _builtins.str
     """a stable name, such as "store-slow" or "contended-directory" """
     text: _builtins.str
@@ -198,6 +203,7 @@ class Hint(_message.Message):
     volume: _builtins.str
     path: _builtins.bytes
     """what it is about, if anything"""
+    persistent_volume: _builtins.str
     def __init__(
         self,
         *,
@@ -207,10 +213,11 @@ class Hint(_message.Message):
         session: _builtins.int = ...,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
+        persistent_volume: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "path", b"path", "session", b"session", "text", b"text", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "path", b"path", "persistent_volume", b"persistent_volume", "session", b"session", "text", b"text", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -402,6 +409,159 @@ class Mount(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cache_hit_ratio) -> _WhichOneofReturnType__cache_hit_ratio | None: ...
 
 Global___Mount: _TypeAlias = Mount  # noqa: Y015
+
+@_typing.final
+class TimelineRequest(_message.Message):
+    """The last hour of all mounts together, as far as this leader has seen it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineRequest: _TypeAlias = TimelineRequest  # noqa: Y015
+
+@_typing.final
+class TimelineReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERIODS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def periods(self) -> _containers.RepeatedCompositeFieldContainer[Global___Period]: ...
+    def __init__(
+        self,
+        *,
+        periods: _abc.Iterable[Global___Period] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["periods", b"periods"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineReply: _TypeAlias = TimelineReply  # noqa: Y015
+
+@_typing.final
+class Period(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGE_S_FIELD_NUMBER: _builtins.int
+    OPERATIONS_PER_S_FIELD_NUMBER: _builtins.int
+    READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    WRITTEN_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    ERRORS_PER_S_FIELD_NUMBER: _builtins.int
+    P99_S_FIELD_NUMBER: _builtins.int
+    age_s: _builtins.float
+    """of its end"""
+    operations_per_s: _builtins.float
+    read_bytes_per_s: _builtins.float
+    written_bytes_per_s: _builtins.float
+    errors_per_s: _builtins.float
+    """I/O errors, and failed requests to the store"""
+    p99_s: _builtins.float
+    """absent without operations"""
+    def __init__(
+        self,
+        *,
+        age_s: _builtins.float = ...,
+        operations_per_s: _builtins.float = ...,
+        read_bytes_per_s: _builtins.float = ...,
+        written_bytes_per_s: _builtins.float = ...,
+        errors_per_s: _builtins.float = ...,
+        p99_s: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_p99_s", b"_p99_s", "p99_s", b"p99_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_p99_s", b"_p99_s", "age_s", b"age_s", "errors_per_s", b"errors_per_s", "operations_per_s", b"operations_per_s", "p99_s", b"p99_s", "read_bytes_per_s", b"read_bytes_per_s", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__p99_s: _TypeAlias = _typing.Literal["p99_s"]  # noqa: Y015
+    _WhichOneofArgType__p99_s: _TypeAlias = _typing.Literal["_p99_s", b"_p99_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__p99_s) -> _WhichOneofReturnType__p99_s | None: ...
+
+Global___Period: _TypeAlias = Period  # noqa: Y015
+
+@_typing.final
+class NearlyFullRequest(_message.Message):
+    """The volumes and directories that use at least 90% of a hard limit. A directory appears after the leader's next survey."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NearlyFullRequest: _TypeAlias = NearlyFullRequest  # noqa: Y015
+
+@_typing.final
+class NearlyFullReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMITS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___Limit]: ...
+    def __init__(
+        self,
+        *,
+        limits: _abc.Iterable[Global___Limit] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NearlyFullReply: _TypeAlias = NearlyFullReply  # noqa: Y015
+
+@_typing.final
+class Limit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    BYTES_MAX_FIELD_NUMBER: _builtins.int
+    INODES_FIELD_NUMBER: _builtins.int
+    INODES_MAX_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    path: _builtins.bytes
+    """as in Directory; "/" for a volume's capacity"""
+    persistent_volume: _builtins.str
+    """whose own quota this is, if any"""
+    bytes: _builtins.int
+    bytes_max: _builtins.int
+    inodes: _builtins.int
+    inodes_max: _builtins.int
+    """0 = no limit"""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        path: _builtins.bytes = ...,
+        persistent_volume: _builtins.str = ...,
+        bytes: _builtins.int = ...,
+        bytes_max: _builtins.int = ...,
+        inodes: _builtins.int = ...,
+        inodes_max: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_max", b"bytes_max", "inodes", b"inodes", "inodes_max", b"inodes_max", "path", b"path", "persistent_volume", b"persistent_volume", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Limit: _TypeAlias = Limit  # noqa: Y015
 
 @_typing.final
 class HistoryRequest(_message.Message):

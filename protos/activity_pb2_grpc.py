@@ -49,6 +49,16 @@ class ActivityStub:
                 request_serializer=keelfs_dot_protos_dot_activity__pb2.HistoryRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_activity__pb2.HistoryReply.FromString,
                 _registered_method=True)
+        self.Timeline = channel.unary_unary(
+                '/keelfs.activity.v1.Activity/Timeline',
+                request_serializer=keelfs_dot_protos_dot_activity__pb2.TimelineRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_activity__pb2.TimelineReply.FromString,
+                _registered_method=True)
+        self.NearlyFull = channel.unary_unary(
+                '/keelfs.activity.v1.Activity/NearlyFull',
+                request_serializer=keelfs_dot_protos_dot_activity__pb2.NearlyFullRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_activity__pb2.NearlyFullReply.FromString,
+                _registered_method=True)
 
 
 class ActivityServicer:
@@ -72,6 +82,18 @@ class ActivityServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Timeline(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def NearlyFull(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ActivityServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -89,6 +111,16 @@ def add_ActivityServicer_to_server(servicer, server):
                     servicer.History,
                     request_deserializer=keelfs_dot_protos_dot_activity__pb2.HistoryRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_activity__pb2.HistoryReply.SerializeToString,
+            ),
+            'Timeline': grpc.unary_unary_rpc_method_handler(
+                    servicer.Timeline,
+                    request_deserializer=keelfs_dot_protos_dot_activity__pb2.TimelineRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_activity__pb2.TimelineReply.SerializeToString,
+            ),
+            'NearlyFull': grpc.unary_unary_rpc_method_handler(
+                    servicer.NearlyFull,
+                    request_deserializer=keelfs_dot_protos_dot_activity__pb2.NearlyFullRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_activity__pb2.NearlyFullReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -172,6 +204,60 @@ class Activity:
             '/keelfs.activity.v1.Activity/History',
             keelfs_dot_protos_dot_activity__pb2.HistoryRequest.SerializeToString,
             keelfs_dot_protos_dot_activity__pb2.HistoryReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Timeline(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.activity.v1.Activity/Timeline',
+            keelfs_dot_protos_dot_activity__pb2.TimelineRequest.SerializeToString,
+            keelfs_dot_protos_dot_activity__pb2.TimelineReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def NearlyFull(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.activity.v1.Activity/NearlyFull',
+            keelfs_dot_protos_dot_activity__pb2.NearlyFullRequest.SerializeToString,
+            keelfs_dot_protos_dot_activity__pb2.NearlyFullReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,6 +37,8 @@ class ActivityStub:
     Overview: _grpc.UnaryUnaryMultiCallable[_activity_pb2.OverviewRequest, _activity_pb2.OverviewReply]
     Mounts: _grpc.UnaryUnaryMultiCallable[_activity_pb2.MountsRequest, _activity_pb2.MountsReply]
     History: _grpc.UnaryUnaryMultiCallable[_activity_pb2.HistoryRequest, _activity_pb2.HistoryReply]
+    Timeline: _grpc.UnaryUnaryMultiCallable[_activity_pb2.TimelineRequest, _activity_pb2.TimelineReply]
+    NearlyFull: _grpc.UnaryUnaryMultiCallable[_activity_pb2.NearlyFullRequest, _activity_pb2.NearlyFullReply]
 
 @_typing.type_check_only
 class ActivityAsyncStub(ActivityStub):
@@ -44,6 +46,8 @@ class ActivityAsyncStub(ActivityStub):
     Overview: _aio.UnaryUnaryMultiCallable[_activity_pb2.OverviewRequest, _activity_pb2.OverviewReply]  # type: ignore[assignment]
     Mounts: _aio.UnaryUnaryMultiCallable[_activity_pb2.MountsRequest, _activity_pb2.MountsReply]  # type: ignore[assignment]
     History: _aio.UnaryUnaryMultiCallable[_activity_pb2.HistoryRequest, _activity_pb2.HistoryReply]  # type: ignore[assignment]
+    Timeline: _aio.UnaryUnaryMultiCallable[_activity_pb2.TimelineRequest, _activity_pb2.TimelineReply]  # type: ignore[assignment]
+    NearlyFull: _aio.UnaryUnaryMultiCallable[_activity_pb2.NearlyFullRequest, _activity_pb2.NearlyFullReply]  # type: ignore[assignment]
 
 class ActivityServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -66,5 +70,19 @@ class ActivityServicer(metaclass=_abc_1.ABCMeta):
         request: _activity_pb2.HistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_activity_pb2.HistoryReply, _abc.Awaitable[_activity_pb2.HistoryReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Timeline(
+        self,
+        request: _activity_pb2.TimelineRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_activity_pb2.TimelineReply, _abc.Awaitable[_activity_pb2.TimelineReply]]: ...
+
+    @_abc_1.abstractmethod
+    def NearlyFull(
+        self,
+        request: _activity_pb2.NearlyFullRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_activity_pb2.NearlyFullReply, _abc.Awaitable[_activity_pb2.NearlyFullReply]]: ...
 
 def add_ActivityServicer_to_server(servicer: ActivityServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -17,14 +17,15 @@ from keelfs.core.access.grant import Role
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
-from keelfs.metaserver.activity import directories, history
+from keelfs.core.space.quotas import in_use
+from keelfs.metaserver.activity import claims, directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.hints import Seen
-from keelfs.metaserver.background.limit_survey import capacity_ratio
+from keelfs.metaserver.background.limit_survey import NEARLY_FULL, TOLD_MAX, capacity_ratio, hard_ratio
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
@@ -134,6 +135,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
                 if (held := directories.account(self._txn, ino)) is None:
                     continue  # removed
                 row = listed.add(volume=self._volume_name(volumes[ino]), ino=ino, bytes=held.bytes)
+                row.persistent_volume = claims.containing(self._txn, ino)
                 if (busy := changes.get(ino)) is not None:
                     row.changes_per_s, row.mounts = busy.changes / span_s, busy.mounts
                 if (growth := grown.get(ino)) is not None:
@@ -148,16 +150,39 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         volumes = [one for one in reads.volumes(self._txn) if volume in (ALL, one.id) and one.is_live]
         capacities, quotas = [], []
         async for one in paced(volumes):
-            if (ratio := capacity_ratio(self._txn, one.id) or 0.0) >= hints.NEARLY_FULL:
+            if (ratio := capacity_ratio(self._txn, one.id) or 0.0) >= NEARLY_FULL:
                 capacities.append((ratio, one.name))
             fullest = leader_state.background.limit_survey.fullest(one.id)
-            quotas += [(quota, one.name) for quota in fullest if quota.ratio >= hints.NEARLY_FULL]
+            quotas += [(quota, one.name) for quota in fullest if quota.ratio >= NEARLY_FULL]
         quotas = sorted(quotas, reverse=True)[: hints.NAMED_MAX]
         found = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
         for quota, name in quotas:
-            paths = await self._paths([quota.number] if shows_names and quota.kind == QUOTA_DIRECTORY else [])
-            found.append(hints.about_quota(name, quota, paths.get(quota.number, b"")))
+            is_directory = quota.kind == QUOTA_DIRECTORY
+            paths = await self._paths([quota.number] if shows_names and is_directory else [])
+            mark = claims.marked(self._txn, quota.number) if is_directory else ""
+            found.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
         return found
+
+    @answering
+    async def Timeline(self, request: pb.TimelineRequest, context: object) -> pb.TimelineReply:
+        return pb.TimelineReply(periods=self._leader_state().activity.timeline())
+
+    @answering
+    async def NearlyFull(self, request: pb.NearlyFullRequest, call: Call) -> pb.NearlyFullReply:
+        surveyed, reply = self._leader_state().background.limit_survey.nearly_full, pb.NearlyFullReply()
+        async for volume in paced([one for one in reads.volumes(self._txn) if one.is_live]):
+            if len(reply.limits) < TOLD_MAX and (capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
+                usage, settings = in_use(self._txn, volume.id)
+                row = reply.limits.add(volume=volume.name, path=b"/", bytes=usage.bytes, inodes=usage.inodes)
+                row.bytes_max, row.inodes_max = settings.capacity_bytes, settings.inodes_max
+        paths = await self._paths([one.ino for one in surveyed if call.role is Role.ADMIN])
+        async for _, number, ino in paced(surveyed):
+            held = directories.account(self._txn, ino)
+            if held is not None and held.limits is not None and hard_ratio(held) >= NEARLY_FULL:
+                row = reply.limits.add(volume=self._volume_name(number), bytes=held.bytes, inodes=held.files + held.dirs)
+                row.bytes_max, row.inodes_max = held.limits.bytes, held.limits.inodes_max
+                row.path, row.persistent_volume = paths.get(ino, b""), claims.marked(self._txn, ino)
+        return reply
 
     async def _paths(self, inodes: Sequence[int]) -> dict[int, bytes]:
         if len(self._names) > _NAMES_MAX:

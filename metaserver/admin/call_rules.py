@@ -114,7 +114,7 @@ RULES: Final[dict[str, Rule]] = {
     "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary GetQuota ListQuotas", Rule(_MOUNT)),
     **_rows("Admin", "SetQuota RemoveTree", Rule(_MOUNT)),
-    **_rows("Activity", "Overview Mounts History", Rule(_OPERATOR)),  # the handlers look up no names for an operator
+    **_rows("Activity", "Overview Mounts History Timeline NearlyFull", Rule(_OPERATOR)),  # an operator gets no paths
     "Changelog.Follow": Rule(_MIRROR),
     "Changelog.Watch": Rule(_MOUNT),
     "Changelog.Stat": Rule(_MIRROR + _OPERATOR + _MOUNT),
@@ -134,7 +134,7 @@ RULES: Final[dict[str, Rule]] = {
 VISITS: Final = frozenset(
     {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
     | {"Admin.RecentTrash", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
-    | {"Activity.Overview", "Activity.Mounts", "Activity.History"}
+    | {"Activity.Overview", "Activity.Mounts", "Activity.History", "Activity.Timeline", "Activity.NearlyFull"}
 )
 ACTIONS: Final = frozenset(
     {"Admin.RunBackup", "Admin.SetQuota", "Admin.TransferLeadership", "Admin.Restore", "Admin.ListTrash", "Admin.InodeInfo"}

@@ -10,7 +10,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, Moment, Sums, mean_s
-from keelfs.metaserver.background.limit_survey import Fullest
+from keelfs.metaserver.background.limit_survey import NEARLY_FULL, Fullest
 from keelfs.metaserver.lease.table import SLOW_RECALL_S
 from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.metaserver.session.sessions import LiveSession
@@ -22,7 +22,6 @@ _T = TypeVar("_T")
 NAMED_MAX: Final = 3
 CONTENDED_MOUNTS: Final = 3
 CONTENDED_PER_S: Final = 1.0  # changes
-NEARLY_FULL: Final = 0.9
 _BUSY: Final = 0.9  # of a core
 _WAITING: Final = 0.1  # programs wait for at least this share of the time
 
@@ -244,15 +243,20 @@ def _directory(ino: int, path: bytes) -> str:
     return f"directory {path.decode('utf-8', 'backslashreplace')}" if path else f"directory with inode {ino}"
 
 
+def _home(one: Directory) -> str:
+    return f"PersistentVolume {one.persistent_volume}" if one.persistent_volume else f"volume {one.volume}"
+
+
 def about_hot(hot: Sequence[Directory]) -> list[Hint]:
     """No mount can hold a lease on a directory that several mounts change."""
     return [
         Hint(
             cause="contended-directory",
-            text=f"The {_directory(one.ino, one.path)} in volume {one.volume} is changed by {one.mounts} mounts.",
+            text=f"The {_directory(one.ino, one.path)} in {_home(one)} is changed by {one.mounts} mounts.",
             advice="Give each mount a directory of its own, because a change in a shared one waits for the other mounts.",
             volume=one.volume,
             path=one.path,
+            persistent_volume=one.persistent_volume,
         )
         for one in hot
         if one.mounts >= CONTENDED_MOUNTS and one.changes_per_s >= CONTENDED_PER_S
@@ -264,9 +268,15 @@ def about_capacity(volume: str, ratio: float) -> Hint:
     return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
 
 
-def about_quota(volume: str, fullest: Fullest, path: bytes) -> Hint:
+def about_quota(volume: str, fullest: Fullest, path: bytes, persistent_volume: str) -> Hint:
+    """`persistent_volume`: of Kubernetes, if the quota is its size."""
     ratio, kind, number = fullest
     who = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
     text = f"The {who} in volume {volume} uses {ratio:.0%} of its quota."
     advice = "Delete files, or raise the limit with `keelfs quota set`."
-    return Hint(cause="quota-nearly-full", text=text, advice=advice, volume=volume, path=path)
+    if persistent_volume:
+        text = f"The PersistentVolume {persistent_volume} is {ratio:.0%} full."
+        advice = f"Delete files, or raise the storage request of the claim that `kubectl get pv {persistent_volume}` names."
+    return Hint(
+        cause="quota-nearly-full", text=text, advice=advice, volume=volume, path=path, persistent_volume=persistent_volume
+    )

@@ -2,7 +2,7 @@
 
 It runs in small steps with long pauses, so that it does not delay requests. It finds
  - accounts above a soft limit, for `keelfs status` and the log. Requests report these accounts with their current values;
- - the fullest quota of each kind, for metrics and hints;
+ - the fullest quota of each kind, for metrics and hints, and the directories that are nearly full, for the dashboard;
  - whether anything has a limit on bytes. If nothing has, clients need not reserve room (quota_reservations.py);
  - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
 """
@@ -10,12 +10,15 @@ It runs in small steps with long pauses, so that it does not delay requests. It 
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
+from keelfs.core.codec import KeptAccount
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -29,6 +32,8 @@ from keelfs.protos import admin_pb2
 INTERVAL_S: Final = 20.0
 REST: Final = 50  # the pause, as a multiple of the last survey's duration
 TOLD_MAX: Final = 1000
+NEARLY_FULL: Final = 0.9
+_LEVELS_MAX: Final = 16  # a quota that is deeper in a removed tree still counts
 
 _log = get_logger(__name__)
 
@@ -39,6 +44,14 @@ class Fullest(NamedTuple):
     ratio: float
     kind: int
     number: int
+
+
+class NearlyFull(NamedTuple):
+    """A directory that used at least NEARLY_FULL of a hard limit in the last survey."""
+
+    ratio: float
+    volume: int
+    ino: int
 
 
 def _ratio(*gauges: tuple[int, int]) -> float | None:
@@ -55,14 +68,36 @@ def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
     return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 
 
-def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.Account]) -> None:
+def hard_ratio(held: KeptAccount) -> float:
+    """The share of its hard limits that an account uses, 0 to 1."""
+    if (limits := held.limits) is None:
+        return 0.0
+    return _ratio((held.bytes, limits.bytes), (held.files + held.dirs, limits.inodes_max)) or 0.0
+
+
+def _any_ratio(held: KeptAccount) -> float | None:
     """A soft limit counts only if there is no hard one."""
+    if (limits := held.limits) is None:
+        return None
+    inodes = (held.files + held.dirs, limits.inodes_max or limits.soft_inodes)
+    return _ratio((held.bytes, limits.bytes or limits.soft_bytes), inodes)
+
+
+def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.Account) -> bool:
+    """Whether this is a nearly full directory of a removed tree, which keeps its quotas although nobody writes to it."""
+    if account.kind != QUOTA_DIRECTORY or (_any_ratio(account.held) or 0.0) < NEARLY_FULL:
+        return False
+    try:
+        *_, (top, held) = islice(quotas.above(txn, account.number), _LEVELS_MAX)
+    except CorruptState:
+        return True  # deleted since its page was read
+    return not held.parent and top != volume.root
+
+
+def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.Account]) -> None:
     for kind, number, held in accounts:
-        if (limits := held.limits) is not None:
-            inodes = (held.files + held.dirs, limits.inodes_max or limits.soft_inodes)
-            ratio = _ratio((held.bytes, limits.bytes or limits.soft_bytes), inodes)
-            if ratio is not None and (kind not in fullest or ratio > fullest[kind].ratio):
-                fullest[kind] = Fullest(ratio, kind, number)
+        if (ratio := _any_ratio(held)) is not None and (kind not in fullest or ratio > fullest[kind].ratio):
+            fullest[kind] = Fullest(ratio, kind, number)
 
 
 class LimitSurvey:
@@ -74,6 +109,7 @@ class LimitSurvey:
         self._reservations = reservations
         self._exceeded: dict[tuple[int, int, int], bytes] = {}  # volume, kind, number -> path
         self._fullest: dict[int, Sequence[Fullest]] = {}  # by volume
+        self.nearly_full: Sequence[NearlyFull] = ()  # at most TOLD_MAX, the fullest first
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -86,23 +122,31 @@ class LimitSurvey:
         """Survey all accounts."""
         found: dict[tuple[int, int, int], bytes] = {}
         fullest: dict[int, Sequence[Fullest]] = {}
+        nearly_full: list[NearlyFull] = []
         async for volume in paced(list(reads.volumes(self._txn))):
             if volume.destroyed:
                 continue
             try:
-                fullest[volume.id] = await self._look_at(volume, found)
+                fullest[volume.id] = await self._look_at(volume, found, nearly_full)
             except CorruptState as damage:
                 _log.error("the limits of a damaged volume cannot be surveyed", volume=volume.name, damage=str(damage))
-        self._exceeded, self._fullest = found, fullest
+        self._exceeded, self._fullest, self.nearly_full = found, fullest, sorted(nearly_full, reverse=True)
 
-    async def _look_at(self, volume: Volume, found: dict[tuple[int, int, int], bytes]) -> list[Fullest]:
-        """Survey one volume, and log the accounts that are newly above a soft limit."""
+    async def _look_at(
+        self, volume: Volume, found: dict[tuple[int, int, int], bytes], nearly_full: list[NearlyFull]
+    ) -> list[Fullest]:
+        """Survey one volume, and log the accounts that are newly above a soft limit. `nearly_full` is a heap."""
         fullest: dict[int, Fullest] = {}
         changes = self._reservations.changes
         limited = limits_bytes = limits_owners = False
         async for page in quota_accounts.limited(self._txn, volume, everybody=True):
             limits = [one.held.limits for one in page if one.held.limits is not None]
-            _note_fullest(fullest, page)
+            present = [one async for one in paced(page) if not _is_false_alarm(self._txn, volume, one)]
+            _note_fullest(fullest, present)
+            for kind, number, held in present:
+                if kind == QUOTA_DIRECTORY and (ratio := hard_ratio(held)) >= NEARLY_FULL:
+                    push = heapq.heappush if len(nearly_full) < TOLD_MAX else heapq.heappushpop
+                    push(nearly_full, NearlyFull(ratio, volume.id, number))
             limited = limited or bool(limits)
             limits_bytes = limits_bytes or any(one.bytes or one.soft_bytes for one in limits)
             limits_owners = limits_owners or any(one.held.limits is not None and one.kind != QUOTA_DIRECTORY for one in page)

@@ -17,13 +17,15 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.metaserver.activity.directories import Directories
-from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S
+from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S, without_locks
 from keelfs.metaserver.activity.sampler import PERIOD_S, Sampler
 from keelfs.metaserver.activity.tally import LEADER, Tally
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol.wire import Received
+from keelfs.protos.activity_pb2 import Period
+from keelfs.protos.latency import Durations, quantile_s
 
 ALL: Final = 0  # in place of a volume's number
 #: Reports are read at most this often for one session, and for those of one identity. The next has what a skipped one had.
@@ -32,6 +34,8 @@ REPORTS_PER_S: Final = 1000
 _TIMED_MAX: Final = 256  # requests of one stream at a time
 _SET_ASIDE_MAX: Final = 500
 _SLOTS: Final = int(WINDOW_S / SLOT_S) + 1
+_PERIOD_S: Final = _SLOTS * SLOT_S  # of the timeline: one full window
+TIMELINE_S: Final = 3600
 
 
 class Load(NamedTuple):
@@ -64,6 +68,7 @@ class LeaderActivity:
         self._cpu_clock = cpu_clock
         self._sampler = Sampler(draw)
         self._slots = deque([self._new_slot()], _SLOTS)
+        self._periods: deque[tuple[float, Period]] = deque(maxlen=int(TIMELINE_S / _PERIOD_S))  # with their ends
         self.set_aside: Final[deque[tuple[str, str, str]]] = deque(maxlen=_SET_ASIDE_MAX)  # client, path, place
         self.directories: Final = Directories(resources.store, _SLOTS, draw)
 
@@ -72,6 +77,8 @@ class LeaderActivity:
             await asyncio.sleep(PERIOD_S)
             self._sampler.restart()
             self.directories.sampler.restart()
+            if second % _PERIOD_S == 0:
+                self._periods.append((self._clock(), self._period()))
             if second % SLOT_S == 0:
                 self._slots.append(self._new_slot())
                 await self.directories.turn()
@@ -126,3 +133,22 @@ class LeaderActivity:
             if volume in slot.tallies:
                 found.add(slot.tallies[volume])
         return found
+
+    def timeline(self) -> list[Period]:
+        """Oldest first. The last one is the present window. Empty if nothing is counted."""
+        now_s, found = self._clock(), []
+        for end_s, period in (*self._periods, (now_s, self._period())) if self.is_on else ():
+            period.age_s = now_s - end_s
+            found.append(period)
+        return [one for one in found if one.age_s <= TIMELINE_S]
+
+    def _period(self) -> Period:
+        recent, span_s = self.recent(ALL), self.load().span_s
+        counts = Durations.total(without_locks(recent.durations_of("operations"))).counts
+        return Period(
+            operations_per_s=sum(counts) / span_s,
+            read_bytes_per_s=recent.number("read_bytes") / span_s,
+            written_bytes_per_s=recent.number("written_bytes") / span_s,
+            errors_per_s=(recent.number("errors") + recent.number("store_errors")) / span_s,
+            p99_s=quantile_s(counts, 0.99) if any(counts) else None,
+        )

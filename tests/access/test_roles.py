@@ -61,6 +61,8 @@ EXPECTED = {
     "Activity.Overview": ("operator", {}),
     "Activity.Mounts": ("operator", {}),
     "Activity.History": ("operator", VOL),
+    "Activity.Timeline": ("operator", {}),
+    "Activity.NearlyFull": ("operator", {}),
     "Changelog.Follow": ("mirror reader", {}),
     "Changelog.Watch": ("mount", VOL),
     "Changelog.Stat": ("operator mirror reader mount", {}),

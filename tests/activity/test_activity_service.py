@@ -13,9 +13,11 @@ from keelfs import __version__
 from keelfs.admin.node import certificate_use
 from keelfs.core.access.grant import Role
 from keelfs.core.model import Session
+from keelfs.csi.controller import catalog
 from keelfs.metaserver.activity import history
 from keelfs.metaserver.activity.mount_reports import Moment, Sums
 from keelfs.metaserver.admin import hints
+from keelfs.metaserver.background import limit_survey
 from keelfs.metaserver.lease import table
 from keelfs.metaserver.serving import leader_activity
 from keelfs.metaserver.serving.leader_activity import Load
@@ -154,6 +156,68 @@ async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeyp
     assert about(hidden, *causes)[2].text == f"The directory with inode {shared} in volume vol is changed by 4 mounts."
     assert (hidden.hot[0].ino, hidden.growing[0].ino) == (shared, run)
     assert b"secret" not in hidden.SerializeToString()
+
+
+async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_a_quota(tmp_path, monkeypatch):
+    monkeypatch.setattr(limit_survey, "TOLD_MAX", 2)
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(capacity_inodes=26)
+        await site.grant("operator", Role.OPERATOR)
+        peer = await site.admin.peer()
+        claim, plain, roomier = [await mkdir(peer, name) for name in (b"secret-claim", b"secret-plain", b"roomier")]
+        inner = await mkdir(peer, b"inner", claim)
+        for ino, mark in ((claim, b"pvc-1"), (inner, b"copied"), (plain, b"`rm -r`")):
+            await peer.change(setxattr=meta_pb2.SetXattr(ino=ino, name=catalog.MARK, value=mark))
+        for number in range(9):
+            await peer.create(b"%d" % number, inner)
+            await peer.create(b"%d" % number, roomier)
+        await write(peer, plain, 1 << 20)
+        async with line(site.admin) as admin, line(site.client("operator")) as operator:
+            for ino, limit in ((roomier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
+                await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": ino}, **limit)
+            await site.server.leader_state.background.limit_survey.look()
+            seen, hidden = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
+            await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": claim}, inodes=100)
+            raised = await admin.ok("Activity.NearlyFull")
+    (hint,) = about(seen, "quota-nearly-full")
+    assert (hint.text, hint.persistent_volume) == ("The PersistentVolume pvc-1 is 100% full.", "pvc-1")
+    assert "storage request" in hint.advice
+    assert {one.ino: one.persistent_volume for one in seen.hot}.items() >= {inner: "pvc-1", plain: ""}.items()
+    told = [(one.path, one.persistent_volume, one.bytes_max or one.inodes_max) for one in hidden.limits]
+    assert told == [(b"/", "", 26), (b"", "pvc-1", 10), (b"", "", 1_100_000)]
+    assert [one.path for one in raised.limits] == [b"/", b"/secret-plain"]
+
+
+async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.make_volume("kept", trash_days=1)
+        peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.background.limit_survey
+        await peer.create(b"file", full := await mkdir(peer, b"full"))
+        await call.ok("Admin.SetQuota", whose={"volume": "kept", "number": full}, inodes=1)
+        await survey.look()
+        assert about(await call.ok("Activity.Overview"), "quota-nearly-full")
+        await call.ok("Admin.RemoveTree", volume="kept", path=b"/full")
+        await survey.look()
+        assert not about(await call.ok("Activity.Overview"), "quota-nearly-full")
+        assert not (await call.ok("Activity.NearlyFull")).limits
+
+
+async def test_the_timeline_is_bounded_and_has_no_latency_without_operations(tmp_path, monkeypatch):
+    monkeypatch.setattr(leader_activity, "PERIOD_S", 0)  # its seconds pass at once
+    async with serving(tmp_path) as harness, line(harness) as call:
+
+        async def is_full():
+            return len((await call.ok("Activity.Timeline")).periods) == 181
+
+        await until(is_full)
+        monkeypatch.setattr(leader_activity, "PERIOD_S", 3600)
+        operations = {"read": latency(90, 0.002), "lock": latency(5, 30)}
+        await report(await harness.peer(), operations=operations, read_bytes=900, errors=4, store_errors={"get": 5})
+        *before, now = (await call.ok("Activity.Timeline")).periods
+    assert (len(before), before[0].HasField("p99_s"), now.age_s) == (180, False, 0)
+    assert before[0].age_s > before[-1].age_s > 0
+    assert 0.001 < now.p99_s < 0.003
+    assert [10 * now.operations_per_s, 100 * now.errors_per_s] == pytest.approx([now.read_bytes_per_s] * 2)
 
 
 async def test_directories_leave_the_window(tmp_path, monkeypatch):
