@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from keelfs.admin.node.cluster_view import ClusterView, Level, judge, of_mirror
@@ -10,7 +11,7 @@ from keelfs.protos import changelog_pb2
 
 
 class Health(NamedTuple):
-    level: str  # "ok", "degraded" or "down"
+    level: str  # "ok", "unknown", "degraded" or "down"
     sentence: str
     advice: str
     further: tuple[str, ...] = ()  # problems besides the one in the sentence
@@ -28,6 +29,23 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
     at_risk = not verdict.may_lose and view.together < len(view.voters)
     risk = ", and one more failure would stop it" if at_risk else ""
     return Health(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
+
+
+def overall(servers: Health, problems: Sequence[str], unread: Mapping[str, str]) -> Health:
+    """Healthy only if every source was read, and none has a problem.
+
+    `problems`: of all sources but the servers' own health, as sentences, the worst first. `unread`: sources, and why.
+    """
+    gaps = tuple(f"The dashboard could not read {source}. {sentence(why)}" for source, why in unread.items())
+    if servers.level != Level.OK.value:
+        return servers._replace(further=(*servers.further, *problems, *gaps))
+    if problems:
+        count = f"are {len(problems)} problems" if len(problems) > 1 else "is 1 problem"
+        more = f", and {' and '.join(unread)} could not be read" if unread else ""
+        return Health(Level.DEGRADED.value, f"The servers work, but there {count}{more}.", problems[0], (*problems[1:], *gaps))
+    if gaps:
+        return Health("unknown", "The servers work, but problems may be hidden.", gaps[0], gaps[1:])
+    return servers
 
 
 def silence(why: str) -> Health:

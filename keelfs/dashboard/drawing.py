@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -47,15 +48,38 @@ def _oblong(row: Sequence[float], side: float) -> float:
     return max(max(row) / square, square / min(row))
 
 
+class Line(NamedTuple):
+    """A part of a series without a gap."""
+
+    series: int
+    points: str  # for SVG; at least two
+    left: float
+    right: float
+
+
 class Chart(NamedTuple):
-    points: str  # for SVG
+    lines: list[Line]
     top: int  # the value at the upper edge; the lower one is 0
+    highest: float
 
 
-def chart(samples: Sequence[tuple[int, int]], unit: int) -> Chart:
-    """A line through at least two (time, value) pairs, oldest first. `unit`: 1024 for bytes, 1000 for counts."""
-    first_s, span_s = samples[0][0], max(samples[-1][0] - samples[0][0], 1)
-    highest = max(1, *(value for _, value in samples))
-    scale = max(unit**power for power in range(_POWERS) if unit**power <= highest)
+def chart(
+    series: Sequence[Sequence[tuple[float, float]]], unit: int, ends_s: tuple[float, float], gap_s: float = math.inf
+) -> Chart:
+    """Lines through (time, value) pairs, oldest first. They break between pairs that are more than `gap_s` apart.
+
+    `unit`: 1024 for bytes, 1000 for counts. `ends_s`: the times at the left and the right edge.
+    """
+    highest = max((value for samples in series for _, value in samples), default=0)
+    scale = max(unit**power for power in range(_POWERS) if unit**power <= max(highest, 1))
     top = next(step * scale for step in (2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, unit) if step * scale >= highest)
-    return Chart(" ".join(f"{100 * (at_s - first_s) / span_s:.2f},{100 - 100 * one / top:.2f}" for at_s, one in samples), top)
+    lines = []
+    for number, samples in enumerate(series):
+        runs: list[list[tuple[float, float]]] = []
+        for at, (time_s, value) in enumerate(samples):
+            if not at or time_s - samples[at - 1][0] > gap_s:
+                runs.append([])
+            runs[-1].append((round(100 * (time_s - ends_s[0]) / max(ends_s[1] - ends_s[0], 1), 2), 100 - 100 * value / top))
+        # The first point is repeated, so that a single one is drawn as a dot.
+        lines += (Line(number, " ".join(f"{x:.2f},{y:.2f}" for x, y in (run[0], *run)), run[0][0], run[-1][0]) for run in runs)
+    return Chart(lines, top, highest)

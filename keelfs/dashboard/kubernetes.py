@@ -1,24 +1,87 @@
-"""Gathers the page about Kubernetes. Its data does not come from the KeelFS servers, so the role is checked here."""
+"""What the dashboard knows of Kubernetes. It does not come from the KeelFS servers, so the role is checked here."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import errno
-import json
-from typing import Any, Final
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access.grant import Role
-from keelfs.csi.view.survey import TABLES, Place
+from keelfs.csi.view.records import Limit
+from keelfs.csi.view.survey import TABLES, Finding, Row, Survey
 from keelfs.dashboard import questions
 from keelfs.dashboard.visit import Visit
+from keelfs.protos import activity_pb2 as pb
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from keelfs.csi.view.observer import Observer
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
-_VOLUMES_ASKED: Final = 8  # for their quotas
-_FULL: Final = 0.99
-_QUOTAS_S: Final = 3.0  # the page must also work while the servers are away
+#: A write fails before the last byte is used, so a limit counts as reached with less room than this, and than 1%.
+_ROOM_BYTES: Final = 64 << 20
+_MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*")  # how the leader begins a hint about one
+_LIMITS_S: Final = 3.0  # the page must also work while the servers are away
+
+
+@dataclass(frozen=True, slots=True)
+class Known:
+    """For the other pages: the problems in Kubernetes, and its names for what the servers report. Empty without access.
+
+    `unread`: the sources that could not be read, and why.
+    """
+
+    survey: Survey | None = None
+    unread: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def findings(self) -> list[Finding]:
+        return self.survey.findings("") if self.survey else []
+
+    def claim(self, mark: str) -> Row[Any] | None:
+        return self.survey.claims_by_mark.get(mark) if self.survey and mark else None
+
+    def sized_claim(self, volume: str, path: bytes) -> Row[Any] | None:
+        """The claim whose size is this directory's quota. A static volume's size is no quota."""
+        row = self.survey.claims_by_place.get((volume, _plain(path))) if self.survey and path else None
+        return row if row and row.volume and row.volume.mark == row.volume.name != row.volume.handle else None
+
+    def mount(self, host: str) -> str:
+        """The claims and the node of the mount pod with this name, or ""."""
+        row = self.survey.mounts_by_name.get(host) if self.survey else None
+        return row.label if row else ""
+
+    def hints(self, given: Iterable[pb.Hint]) -> list[pb.Hint]:
+        """With claims in place of PersistentVolumes and mount pods, and without those that a finding repeats."""
+        told = []
+        for hint in given:
+            text, claim = hint.text, self.claim(hint.persistent_volume)
+            if claim and hint.cause == "quota-nearly-full" and not self.unread:
+                continue
+            if claim:
+                text = text.replace(f"PersistentVolume {hint.persistent_volume}", f"claim {claim.label}")
+            if (named := _MOUNT.match(text)) and (label := self.mount(named[1])):
+                text = f"The mount of {label}{text[named.end() :]}"
+            told.append(copy.copy(hint))
+            told[-1].text = text
+        return told
+
+
+async def known(visit: Visit) -> Known:
+    """Raises nothing."""
+    if visit.kubernetes is None or not visit.has([Role.OPERATOR]):
+        return Known()
+    try:
+        return Known(*await _survey(visit, visit.kubernetes))
+    except ClientError as error:
+        return Known(None, {"Kubernetes": str(error)})
 
 
 async def kubernetes(visit: Visit) -> dict[str, Any]:
@@ -28,8 +91,7 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
     if not visit.has([Role.OPERATOR]):
         why = "this page shows the pods of all namespaces, so it needs the role operator"
         raise ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
-    await observer.wake()
-    survey = observer.survey(await _full_places(visit, observer.shared_volumes()[:_VOLUMES_ASKED]))
+    survey, unread = await _survey(visit, observer)
     filters = query.text("namespace"), query.text("search").lower(), query.text("problem")
     selected = {name: survey.select(name, *filters) for name in TABLES}
     table = query.text("table") if query.text("table") in TABLES else "pods"
@@ -37,12 +99,10 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
     offset = (page - 1) * ROWS_SHOWN
     return {
         "survey": survey,
-        "trouble": observer.trouble,
-        "driver": observer.namespace,
+        "unread": unread,
         "findings": survey.findings(filters[0]),
         "namespace": filters[0],
         "filtered": any(filters),
-        "tables": TABLES,
         "totals": {name: len(rows) for name, rows in selected.items()},
         "table": table,
         "rows": selected[table][offset : offset + ROWS_SHOWN],
@@ -52,28 +112,29 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
     }
 
 
-async def _full_places(visit: Visit, shared: list[str]) -> frozenset[Place]:
-    """Those that the visitor may know of. `shared`: the volumes in which claims have directories."""
-    full: set[Place] = set()
+async def _survey(visit: Visit, observer: Observer) -> tuple[Survey, dict[str, str]]:
+    """With the sources that could not be read, and why. Raises ClientError if nothing is known."""
+    await observer.wake()
+    unread = {"Kubernetes": observer.trouble} if observer.trouble else {}
+    limits: list[pb.Limit] = []
     try:
-        async with asyncio.timeout(_QUOTAS_S):
-            volumes = await visit.ask(questions.VOLUMES)
-            for volume in volumes:
-                settings = json.loads(volume.settings_json or "{}")
-                limits = settings.get("capacity_bytes", 0), settings.get("capacity_inodes", 0)
-                if _is_full(volume.bytes_used, limits[0]) or _is_full(volume.inodes_used, limits[1]):
-                    full.add((volume.name, ""))
-            for name in {one.name for one in volumes}.intersection(shared) if visit.has(()) else ():
-                full.update(
-                    (name, one.path.strip(b"/").decode(errors="replace"))
-                    for one in await visit.ask(questions.QUOTAS, name)
-                    if one.path
-                    and (_is_full(one.bytes_used, one.limits.bytes) or _is_full(one.files + one.dirs, one.limits.inodes))
-                )
-    except (ClientError, TimeoutError):
-        pass  # the Overview page says what is wrong with the servers
-    return frozenset(full)
+        async with asyncio.timeout(_LIMITS_S):
+            limits = await visit.ask(questions.NEARLY_FULL)
+    except (ClientError, TimeoutError) as error:
+        unread["the usage of claims"] = str(error) or "the servers did not answer in time"
+    return observer.survey(frozenset(map(limit_of, limits))), unread
 
 
-def _is_full(used: int, limit: int) -> bool:
-    return 0 < _FULL * limit <= used
+def limit_of(told: pb.Limit) -> Limit:
+    """Without the figures, so that a survey stays valid while they change."""
+    lacks_bytes = told.bytes_max > 0 and told.bytes_max - told.bytes <= min(_ROOM_BYTES, told.bytes_max // 100)
+    lacks_inodes = 0 < told.inodes_max <= told.inodes
+    shares = [used / most if most else 0 for used, most in ((told.bytes, told.bytes_max), (told.inodes, told.inodes_max))]
+    unit = "bytes" if lacks_bytes or shares[0] >= shares[1] else "inodes"
+    return Limit(
+        told.volume, _plain(told.path) if told.path else None, told.persistent_volume, unit, lacks_bytes or lacks_inodes
+    )
+
+
+def _plain(path: bytes) -> str:
+    return path.strip(b"/").decode(errors="replace")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, of_mirror
@@ -16,9 +16,9 @@ from keelfs.core.access.grant import Role, components
 from keelfs.core.tree.trash import NAME as TRASH_NAME
 from keelfs.dashboard import advice, change_search, drawing, questions
 from keelfs.dashboard.answers import is_refusal
-from keelfs.dashboard.kubernetes import kubernetes
+from keelfs.dashboard.kubernetes import known, kubernetes
 from keelfs.dashboard.visit import Visit
-from keelfs.protos import admin_pb2
+from keelfs.protos import activity_pb2, admin_pb2
 
 #: The variables of a template.
 Shown = dict[str, Any]
@@ -28,17 +28,18 @@ SESSIONS_SHOWN: Final = 50
 QUOTAS_SHOWN: Final = 200
 SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 86400}
 SORTS: Final = ("latency", "operations", "read", "written", "errors", "hits", "host")
+_GAP_S: Final = 35.0  # the leader's periods are 20 s apart
 _PAGE_MAX: Final = 1_000_000
 _IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NAME))
 
 
 async def overview(visit: Visit) -> Shown:
-    view, mirror, activity, slow, volumes = await asyncio.gather(
-        visit.attempt(questions.HEALTH),
-        visit.attempt(questions.MIRROR),
-        visit.attempt(questions.ACTIVITY),
+    (view, mirror, activity), slow, volumes, timeline, cluster = await asyncio.gather(
+        asyncio.gather(visit.attempt(questions.HEALTH), visit.attempt(questions.MIRROR), visit.attempt(questions.ACTIVITY)),
         visit.attempt(questions.MOUNTS, "", "", "latency", 0, TOP),
         visit.attempt(questions.VOLUMES),
+        visit.attempt(questions.TIMELINE),
+        known(visit),
     )
     if not isinstance(view, ClientError):
         health = advice.health(view, None if isinstance(mirror, ClientError) else mirror)
@@ -46,7 +47,42 @@ async def overview(visit: Visit) -> Shown:
         raise view
     else:
         health = advice.silence(str(view))
-    return {"health": health, "view": view, "activity": activity, "slow": slow, "volumes": volumes, "top": TOP}
+    findings, hints = cluster.findings, [] if isinstance(activity, ClientError) else cluster.hints(activity.hints)
+    problems = [
+        *(one.summary for one in findings),
+        *(one.text for one in hints),
+        *(advice.sentence(one.text) for one in (() if isinstance(view, ClientError) else view.warnings)),
+    ]
+    sources = {"the mounts' activity": activity, "the mirror's state": mirror}
+    unread = {name: str(one) for name, one in sources.items() if isinstance(one, ClientError)} | cluster.unread
+    if stale := next((one.stale for one in visit.used if one.stale), ""):
+        unread["the newest figures"] = stale
+    return {
+        "health": advice.overall(health, problems, unread),
+        "view": view,
+        "activity": activity,
+        "slow": slow,
+        "volumes": volumes,
+        "top": TOP,
+        "known": cluster,
+        "findings": findings,
+        "hints": hints,
+        "timeline": timeline,
+        "charts": {} if isinstance(timeline, ClientError) else _last_hour(timeline.periods),
+    }
+
+
+def _last_hour(periods: Sequence[activity_pb2.Period]) -> dict[str, drawing.Chart]:
+    def chart(unit: int, *values: Callable[[activity_pb2.Period], float | None]) -> drawing.Chart:
+        series = [[(-one.age_s, found) for one in periods if (found := value(one)) is not None] for value in values]
+        return drawing.chart(series, unit, (-SPANS_S["hour"], 0), _GAP_S)
+
+    return {
+        "operations": chart(1000, lambda one: one.operations_per_s),
+        "data": chart(1024, lambda one: one.read_bytes_per_s, lambda one: one.written_bytes_per_s),
+        "latency": chart(1000, lambda one: 1e6 * one.p99_s if one.HasField("p99_s") else None),  # in microseconds
+        "errors": chart(1000, lambda one: 60 * one.errors_per_s),
+    }
 
 
 async def nodes(visit: Visit) -> Shown:
@@ -69,18 +105,20 @@ async def volume(visit: Visit) -> Shown:
     )
     shown = {"title": f"Volume {name}", "volume": found, "settings": _settings(found), "span": span, "spans": SPANS_S}
     if not isinstance(history, ClientError) and len(history.samples) > 1:
-        shown["bytes_chart"] = drawing.chart([(one.time_s, one.bytes) for one in history.samples], 1024)
-        shown["inodes_chart"] = drawing.chart([(one.time_s, one.inodes) for one in history.samples], 1000)
+        ends_s = history.samples[0].time_s, history.samples[-1].time_s
+        shown["bytes_chart"] = drawing.chart([[(one.time_s, one.bytes) for one in history.samples]], 1024, ends_s)
+        shown["inodes_chart"] = drawing.chart([[(one.time_s, one.inodes) for one in history.samples]], 1000, ends_s)
+    shown["known"] = await known(visit)
     return shown | {"history": history, "quotas": _fullest(limited) if isinstance(limited, list) else limited}
 
 
 async def quotas(visit: Visit) -> Shown:
-    shown = await _chosen(visit)
+    shown = await _chosen(visit) | {"known": await known(visit)}
     return shown | {"quotas": _fullest(await visit.ask(questions.QUOTAS, shown["volume"]) if shown["volume"] else [])}
 
 
 async def space(visit: Visit) -> Shown:
-    shown = await _chosen(visit)
+    shown = await _chosen(visit) | {"known": await known(visit)}
     if not (name := shown["volume"]):
         return shown
     path, tops = visit.path(name), visit.tops(name)
@@ -108,14 +146,14 @@ async def sessions(visit: Visit) -> Shown:
     names, found = await asyncio.gather(
         visit.volumes(), visit.ask(questions.MOUNTS, query.text("volume"), query.text("search"), sort, offset, SESSIONS_SHOWN)
     )
-    return {"names": names, "found": found, "sort": sort, "page": page, "offset": offset}
+    return {"names": names, "found": found, "sort": sort, "page": page, "offset": offset, "known": await known(visit)}
 
 
 async def session(visit: Visit) -> Shown:
     number = visit.query.number("id")
     if not number or not (found := await visit.ask(questions.MOUNT, number)).mounts:  # 0 would ask for all sessions
         raise ClientError(f"there is no session {number}; it may have ended", exit_code=ExitCode.NO_VOLUME)
-    return {"title": f"Session {number}", "mount": found.mounts[0], "window_ms": found.window_ms}
+    return {"title": f"Session {number}", "mount": found.mounts[0], "window_ms": found.window_ms, "known": await known(visit)}
 
 
 async def trash(visit: Visit) -> Shown:

@@ -13,6 +13,7 @@ from keelfs import __version__
 from keelfs.base.console import age_text, duration_text, rate_text, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.printable import plain
+from keelfs.csi.view.survey import TABLES
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
 
@@ -43,6 +44,7 @@ _FILTERS: Final[dict[str, Callable[..., object]]] = {
     "number": lambda number: f"{number:,}",
     "rate": rate_text,
     "duration": lambda seconds: duration_text(seconds) if seconds else NOTHING,
+    "microseconds": lambda count: duration_text(count / 1e6),
     "age": lambda seconds: age_text(int(seconds)),
     "moment": lambda seconds: time_text(int(seconds) * 10**9).partition(".")[0],
     "percent": lambda share: f"{share:.0%}",
@@ -64,5 +66,5 @@ def environment() -> jinja2.Environment:
     )
     made.filters.update(_FILTERS)
     made.tests["failed"] = lambda value: isinstance(value, ClientError)
-    made.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING)
+    made.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING, TABLES=TABLES)
     return made

@@ -28,13 +28,13 @@ def claim(name: str, namespace: str = "team", storage_class: str = "keelfs", **s
     return made("PersistentVolumeClaim", name, namespace, spec=spec, status={"phase": "Pending", **status})
 
 
-def bound(name: str, namespace: str = "team", driver: str = DRIVER, **attributes: str) -> list[Json]:
-    """A claim and its PersistentVolume."""
+def bound(name: str, namespace: str = "team", driver: str = DRIVER, prefix: str = "", **attributes: str) -> list[Json]:
+    """A claim and its PersistentVolume. `prefix`: of its handle; the controller's end with a colon."""
     own, handle = claim(name, namespace, phase="Bound", capacity={"storage": "10Gi"}), f"pv-{namespace}-{name}"
     own["spec"]["volumeName"] = handle
     source = {
         "driver": driver,
-        "volumeHandle": handle,
+        "volumeHandle": prefix + handle,
         "volumeAttributes": {"volume": "main", "path": f"claims/{namespace}/{name}", **attributes},
         "nodeStageSecretRef": {"namespace": "keelfs", "name": "keelfs-csi"},
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,11 @@ from keelfs.csi.api import Api, timestamp
 from keelfs.csi.view import observer, records
 from keelfs.csi.view.rules import RECENT_S, RULES
 from keelfs.csi.view.survey import Records, Survey
+from keelfs.dashboard.kubernetes import Known, limit_of
+from keelfs.metaserver.activity.mount_reports import Moment, Sums
+from keelfs.metaserver.admin import hints
+from keelfs.metaserver.background.limit_survey import Fullest
+from keelfs.protos.activity_pb2 import Directory, Limit
 from tests.csi.objects import LONG_AGO, RUNNING, WAITING, bound, claim, event, mount_pod, node, pod, storage_class
 from tests.csi.stored_api import stored_api
 from tests.waiting import until
@@ -29,12 +35,12 @@ READERS = {
 HANDLE = "pv-team-data"
 
 
-def survey(*objects, full=()):
+def survey(*objects, limits=()):
     """Of a healthy pod `app`, in which these objects replace those of the same name."""
     usual = [storage_class(), *node("n0"), *bound("data"), pod("app", "data"), mount_pod("m", HANDLE)]
     every = {one["metadata"]["uid"]: one for one in (*usual, *objects)}.values()
     found = ([record for one in every if one["kind"] == kind and (record := read(one))] for kind, read in READERS.items())
-    return Survey(Records(*found), full, "keelfs", NOW_S)
+    return Survey(Records(*found), limits, "keelfs", NOW_S)
 
 
 def problem(made):
@@ -42,8 +48,33 @@ def problem(made):
     return row.problem and row.problem.rule.key
 
 
-def starting(message, step="MountVolume.MountDevice"):
-    return [waiting := pod("app", "data", status=WAITING), event(waiting, "FailedMount", f"{step} failed: {message}")]
+def failed_mount(message, volume=HANDLE, when=LONG_AGO):
+    found = event(pod("app"), "FailedMount", f'MountVolume.MountDevice failed for volume "{volume}" : {message}', when)
+    return changed(found, uid=message)
+
+
+def starting(message, volume=HANDLE):
+    return [pod("app", "data", status=WAITING), failed_mount(message, volume)]
+
+
+def unscheduled(why):
+    return WAITING | {"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why}]}
+
+
+def waiting_mount_pod(name, **metadata):
+    here = {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n0"]}]}]}
+    spec = {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": here}}}
+    return changed(mount_pod(name, HANDLE), **metadata) | {"spec": spec, "status": unscheduled("1 Too many pods")}
+
+
+def resize_failed(*conditions):
+    own = bound("data")[0]
+    own["status"]["conditions"] = [{"type": kind, "status": "True", "message": "90% is used"} for kind in conditions]
+    return [own, event(own, "VolumeResizeFailed", "csi has no grant", NOW)]
+
+
+def limit(path="claims/team/data", mark=HANDLE, *, is_reached=True):
+    return records.Limit("main", path, mark, "bytes", is_reached)
 
 
 def unbound(message="", **options):
@@ -73,14 +104,17 @@ def changed(one, **metadata):
 
 
 BACKING_OFF = {"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s restarting failed container"}}
-NO_ROOM = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "Insufficient cpu"}
+HAS_VOLUMES = WAITING | {"conditions": [{"type": "PodReadyToStartContainers", "status": "True"}]}
+NO_SIDECAR_YET = with_sidecar(state={"waiting": {"reason": "PodInitializing"}})
+STATIC = bound("data")[0] | {"status": {"phase": "Pending"}}
+LIMITS = {"full": [limit(None)], "outer-full": [limit("claims", "")], "nearly-full": [limit(None, is_reached=False)]}
 NO_TOKEN = event(pod("app"), "FailedMount", 'MountVolume.SetUp failed for volume "x" : secret "keelfs-token-data" not found')
 CASES = {
     "node-down": node("n0", ready=False),
     "pod-stuck": [pod("app", "data", deletionTimestamp=LONG_AGO)],
     "no-driver": [*node("n0", driver=False), pod("app", "data", status=WAITING)],
     "image": [mount_pod("m", HANDLE, state={"waiting": {"reason": "ImagePullBackOff"}}), *starting("not ready")],
-    "no-token": [with_sidecar(state={"waiting": {"reason": "PodInitializing"}}), NO_TOKEN],
+    "no-token": [NO_SIDECAR_YET, NO_TOKEN],
     "secret": starting('failed to find the secret x in the namespace keelfs with error: secrets "x" not found'),
     "grant": unbound("csi has no grant for main/claims; an administrator can add one with `keelfs grant add`"),
     "certificate": starting("the certificate of meta was not signed by the CA in --tls-ca"),
@@ -88,12 +122,15 @@ CASES = {
     "no-volume": unbound("there is no volume 'mian'"),
     "servers": unbound("no server answers on the admin address meta:7421"),
     "parameters": unbound("colour: there is no such setting (see docs/reference/kubernetes.md)"),
+    "no-memory": [*starting("the mount pod is starting"), *told("MountPodOutOfMemory")],
+    "no-room": [waiting_mount_pod("m"), pod("app", "data", status=WAITING)],
+    "user-namespace": [pod("app", "data", status=WAITING), *told("UserNamespaceUnsupported", LONG_AGO)],
     "memory": [mount_pod("m", HANDLE, lastState=ended("OOMKilled"))],
     "evicted": [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Evicted"}}],
     "crash": [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("Error", "a defect"))],
     "token": told("TokenFailed"),
     "not-mounted": starting("something new"),
-    "unschedulable": [pod("app", "data", node="", status=WAITING | {"conditions": [NO_ROOM]})],
+    "taken": [pod("app", "data", node="", status=unscheduled("a PersistentVolumeClaim with ReadWriteOncePod is in use"))],
     "recreated": told("MountRecreated"),
     "unavailable": told("MountUnavailable"),
     "restarted": told("MountRestarted"),
@@ -102,14 +139,41 @@ CASES = {
     "lost": [claim("data", phase="Lost")],
     "in-use": [changed(bound("data")[0], deletionTimestamp=NOW)],
     "no-class": unbound(storage_class="keelsf"),
-    "controller": unbound(conditions=[{"type": "keelfs.io/Problem", "status": "True", "message": "something new"}]),
+    "not-bound": [*unbound(), STATIC],
+    "not-provisioned": unbound("something new"),
+    "not-expanded": resize_failed("Resizing"),
     "pending": unbound(),
-    "full": [],
+    **{key: [] for key in LIMITS},
+}
+#: Each was once explained by another rule.
+MISTAKEN = {
+    "killed while it starts": ("no-memory", [*CASES["memory"], *starting("the mount pod is starting")]),
+    "killed in a loop": ("no-memory", [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("OOMKilled"))]),
+    "killed, and replaced": ("memory", told("MountPodOutOfMemory")),
+    "refused by the kubelet": ("no-room", [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "OutOfpods"}}]),
+    "ended with its node": ("restarted", [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Terminated"}}]),
+    "a successor without room": ("upgrade", [waiting_mount_pod("next", labels={"keelfs.io/mount": "m"})]),
+    "a corrected Secret": ("grant", [*starting('secrets "x" not found'), failed_mount("csi has no grant", when=NOW)]),
+    "a timeout after the cause": ("grant", [*starting("csi has no grant"), failed_mount("code = DeadlineExceeded", when=NOW)]),
+    "a hanging mount": ("not-mounted", starting("the mount did not answer within 2 s")),
+    "too many sessions": ("not-mounted", starting("Cannot attach to keel://m/main: too many sessions.")),
+    "a class with this name": ("not-provisioned", unbound('with StorageClass "certificates": something new')),
+    "the controller's advice": ("certificate", unbound("its certificate has expired; check the grant of the Secret's")),
+    "a token that fails": ("not-mounted", [NO_SIDECAR_YET, NO_TOKEN, *told("TokenFailed")]),
 }
 HEALTHY = {
     "running": [],
     "an event of the start": [*starting("has no grant")[1:], pod("app", "data", status=RUNNING)],
-    "the pod's own Secret": starting('secret "password" not found', "MountVolume.SetUp"),
+    "the pod's own Secret": starting('secret "password" not found', "keelfs-password"),
+    "another driver's volume": starting("rpc error: the certificate has expired", "pv-of-ebs"),
+    "its own image is pulled": [*starting("has no grant"), pod("app", "data", status=HAS_VOLUMES)],
+    "a queue for GPUs": [pod("app", "data", node="", status=unscheduled("Insufficient nvidia.com/gpu"))],
+    "a claim that waits for that queue": [*unbound(), storage_class() | {"volumeBindingMode": "WaitForFirstConsumer"}],
+    "a resize that worked later": resize_failed(),
+    "a condition of version 0.2": resize_failed("keelfs.io/Problem"),
+    "a new sidecar": [changed(NO_SIDECAR_YET, creationTimestamp=NOW), NO_TOKEN],
+    "a mount pod that is being scheduled": [waiting_mount_pod("m", creationTimestamp=NOW)],
+    "a pod that has ended": [*CASES["crash"], pod("app", "data", status={"phase": "Failed"})],
     "an old event": told("MountRecreated", timestamp(NOW_S - RECENT_S)),
     "an old kill": [mount_pod("m", HANDLE, lastState=ended("OOMKilled", when=LONG_AGO))],
     "a normal deletion": [pod("app", "data", deletionTimestamp=NOW)],
@@ -124,7 +188,7 @@ HEALTHY = {
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.key)
 def test_each_rule_explains_the_pod_that_suffers(rule):
-    made = survey(*CASES[rule.key], full=[("main", "claims/team/data")] * (rule.key == "full"))
+    made = survey(*CASES[rule.key], limits=LIMITS.get(rule.key, ()))
     assert problem(made) == rule.key
     assert made.findings("")[0].example.problem.rule is rule
     assert "{" not in rule.remedy.format(namespace="a", name="b", node="c", driver="d")
@@ -135,10 +199,58 @@ def test_no_false_alarm(case):
     assert problem(survey(*HEALTHY[case])) is None
 
 
+@pytest.mark.parametrize("case", MISTAKEN)
+def test_no_false_cause(case):
+    key, objects = MISTAKEN[case]
+    assert problem(survey(*objects)) == key
+
+
+def test_the_limits_of_others_are_no_problem_and_neither_is_a_placeholder():
+    others = [limit("claims/team/dat", "pv-other"), limit(None, ""), limit("", "", is_reached=False)]
+    placeholder = pod("keelfs-spare-x", namespace="keelfs", node="", status=unscheduled("1 Too many pods"))
+    assert not survey(placeholder, limits=others).findings("")
+
+
+def test_other_pages_name_claims_and_repeat_no_finding():
+    shared = [*bound("data", mountSharing="class"), *bound("more", prefix="main:", mountSharing="class")]
+    known = Known(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
+    assert known.mount("m") == "team/data and 1 more on n0"
+    assert [bool(known.sized_claim("main", b"/claims/team/" + name)) for name in (b"data", b"more")] == [False, True]
+    rule, seen = (
+        hints.MOUNT_RULES[1],
+        hints.Seen(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), Sums(), 0, "", 0),
+    )
+    given = [
+        *hints.about_mounts([hints.Finding(rule, 3, seen)], str),
+        *hints.about_hot([Directory(ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
+        hints.about_quota("main", Fullest(0.9, 0, 7), b"", "pv-team-more"),
+    ]
+    assert [one.text for one in known.hints(given)] == [
+        "The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s).",
+        "The directory with inode 7 in claim team/more is changed by 3 mounts.",
+    ]
+    assert Known().hints(given) == given
+
+
+@pytest.mark.parametrize(
+    ("figures", "expected"),
+    [
+        ({"bytes": 90 << 20, "bytes_max": 100 << 20}, ("bytes", False)),
+        ({"bytes": (100 << 20) - 4096, "bytes_max": 100 << 20}, ("bytes", True)),
+        ({"bytes": 995 << 30, "bytes_max": 1000 << 30}, ("bytes", False)),
+        ({"bytes": 95 << 20, "bytes_max": 100 << 20, "inodes": 10, "inodes_max": 10}, ("inodes", True)),
+        ({"inodes": 999, "inodes_max": 1000}, ("inodes", False)),
+    ],
+)
+def test_a_limit_is_reached_only_when_writes_fail(figures, expected):
+    assert limit_of(Limit(**figures))[-2:] == expected
+
+
 def test_a_remedy_names_the_object_that_has_the_problem():
     (finding,) = survey(*CASES["crash"]).findings("")
     assert (finding.example.name, finding.counts) == ("m", {"pods": 1, "mounts": 1})
     assert survey(*CASES["crash"]).findings("team")[0].example.name == "m"
+    assert finding.summary == "The mount keeps failing: team/data on n0."
 
 
 def test_other_storage_is_left_out():

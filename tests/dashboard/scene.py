@@ -15,6 +15,7 @@ from typing import Final
 
 from playwright.sync_api import Browser, sync_playwright
 
+from keelfs.csi.controller.catalog import MARK
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, keelfs
 from tests.csi.objects import busy_cluster
@@ -79,6 +80,7 @@ def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
         cluster.keelfs("format", cluster.url_of("remote"), "--store", f"s3://remote?endpoint=http://127.0.0.1:{bucket.port}")
         fast, slow = cluster.mount("fast"), cluster.mount("slow", url=cluster.url_of("remote"))
         _fill(fast)
+        os.setxattr(fast / "speech", MARK, b"pv-vision-late")
         cluster.keelfs("quota", "set", f"{cluster.url}/speech", "--bytes", "4GiB")
         cluster.keelfs("quota", "set", f"{cluster.url}/models", "--bytes", "50GiB", "--inodes", "1M")
         cluster.keelfs("grant", "add", "ops", cluster.address, "--role", "operator")

@@ -224,7 +224,7 @@ def test_a_quota_is_set(admin):
 def test_kubernetes_leads_from_a_problem_to_its_pods_and_follows_changes(admin, scene):
     admin.open("/kubernetes")
     problems = admin.page.get_by_role("list", name="Problems").get_by_role("listitem")
-    expect(problems.first).to_contain_text("The node does not respond")
+    expect(problems.first).to_contain_text("The node is not ready")
     expect(admin.rows("Pods")).to_have_count(50)
     admin.follow("Next")
     admin.shows("51 to 100 of 3,00")
@@ -237,13 +237,16 @@ def test_kubernetes_leads_from_a_problem_to_its_pods_and_follows_changes(admin, 
     admin.page.get_by_role("searchbox").fill("late")
     admin.press("Search")
     admin.follow("Claims 0")
-    scene.cluster.keelfs("quota", "set", f"{scene.cluster.url}/speech/corpus", "--inodes", "1")
-    scene.kubernetes.put(*objects.bound("late", "vision", volume="test", path="speech/corpus"))
-    expect(admin.rows("Claims")).to_have_text([re.compile("late.*The claim is full.*test:/speech/corpus", re.DOTALL)])
+    scene.kubernetes.put(*objects.bound("late", "vision", prefix="test:", volume="test", path="speech"))
+    expect(admin.rows("Claims")).to_have_text([re.compile("late.*The claim is nearly full.*test:/speech", re.DOTALL)])
+    admin.open("/quotas?volume=test")
+    expect(admin.row("Quotas", "claim vision/late")).to_contain_text("Edit the claim")
     admin.log_in("ops").open("/kubernetes?table=claims&search=late")
-    assert "corpus" not in admin.page.content()
-    expect(admin.rows("Claims")).to_have_count(1)
-    scene.cluster.keelfs("quota", "unset", f"{scene.cluster.url}/speech/corpus")
+    assert "test:/speech" not in admin.page.content()
+    expect(admin.rows("Claims")).to_have_text([re.compile("late.*The claim is nearly full", re.DOTALL)])
+    admin.open("/")
+    admin.shows("kubectl -n vision edit pvc late")
+    assert not re.search("quota set|pv-vision-late", admin.page.content())
     assert sorted(scene.kubernetes.lists.values()) == [1] * 7
 
 
@@ -251,7 +254,7 @@ def test_an_operator_sees_no_names_and_makes_a_backup(tab):
     tab.log_in("ops").open("/")
     assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Kubernetes", "Backups", "Mirrors"]
     expect(tab.rows("Fastest-growing directories").first).to_contain_text("test:inode ")
-    assert not re.search("checkpoints|speech", tab.page.content())
+    assert not re.search("checkpoints|:/speech|directory /", tab.page.content())  # `speech` is also a namespace
     for path in ("/space", "/quotas", "/trash", "/changelog"):
         assert tab.open(path).status == 403
         tab.shows("has only the role operator")
@@ -395,7 +398,8 @@ def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
 
 def test_the_first_screen_says_what_is_wrong_slow_and_growing(admin, scene):
     admin.open("/")
-    admin.shows("The cluster is healthy")
+    admin.shows(re.compile(r"The servers work, but there are \d+ problems\.\s+The node is not ready: "))
+    expect(admin.page.get_by_role("img", name=re.compile("^Operations per second: at most [0-9.]*[1-9]"))).to_be_visible()
     victim = min(scene.cluster.nodes.keys() - {scene.cluster.leader()})
     scene.cluster.kill(victim)
     health = admin.page.get_by_role("region", name="Health")

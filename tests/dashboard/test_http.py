@@ -21,6 +21,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.report_pb2 import MountReport
 from keelfs.tls.certificates import make_ca
 from tests.cluster import VOLUME, Cluster, connect, keelfs
+from tests.csi.stored_api import stored_api
 from tests.dashboard.served import Visitor, dashboard, options_of, token_of
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -84,7 +85,19 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
 
 def test_kubernetes_has_no_page_without_access_to_it(admin):
     assert "Kubernetes" not in admin.get("/").text
+    wait_for(lambda: "could not" not in admin.get("/").text, "all sources")
     assert admin.get("/kubernetes").status == 404
+
+
+def test_the_overview_says_that_kubernetes_cannot_be_read(cluster, tmp_path):
+    with (
+        stored_api(tmp_path) as api,
+        dashboard(tmp_path / "log", cluster.address, "--kubernetes", kubeconfig=api.kubeconfig) as own,
+    ):
+        api.refusal = 403
+        text = Visitor(own.origin).log_in(token_of(CERTS, "admin")).get("/").text
+    assert "The dashboard could not read Kubernetes." in text
+    assert "Healthy" not in text
 
 
 def test_nothing_is_shown_without_a_login(served):

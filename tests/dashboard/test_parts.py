@@ -29,6 +29,8 @@ from keelfs.protos import changelog_pb2
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.waiting import until
 
+UNREAD = "The dashboard could not read X. No."
+
 
 class Clock:
     def __init__(self):
@@ -53,7 +55,31 @@ def test_boxes_fill_the_map_in_proportion_and_do_not_overlap(weights):
 @example(2**50 - 1, 1024)  # a logarithm rounds it up
 @given(st.integers(0, 2**63), st.sampled_from([1000, 1024]))
 def test_a_chart_is_high_enough(value, unit):
-    assert value <= drawing.chart([(0, 0), (0, value)], unit).top <= max(2 * value, 2)
+    assert value <= drawing.chart([[(0, 0), (0, value)]], unit, (0, 0)).top <= max(2 * value, 2)
+
+
+def test_a_chart_shows_gaps_and_single_values():
+    drawn = drawing.chart([[(50, 1), (60, 2), (100, 0)], []], 1000, (0, 100), gap_s=10)
+    assert [line.points for line in drawn.lines] == ["50.00,50.00 50.00,50.00 60.00,0.00", "100.00,100.00 100.00,100.00"]
+
+
+@pytest.mark.parametrize(
+    ("level", "problems", "unread", "expected"),
+    [
+        ("ok", [], {}, ("ok", "Own.", "Advice.", ())),
+        ("ok", ["A.", "B."], {}, ("degraded", "The servers work, but there are 2 problems.", "A.", ("B.",))),
+        ("ok", [], {"X": "no"}, ("unknown", "The servers work, but problems may be hidden.", UNREAD, ())),
+        (
+            "ok",
+            ["A."],
+            {"X": "no"},
+            ("degraded", "The servers work, but there is 1 problem, and X could not be read.", "A.", (UNREAD,)),
+        ),
+        ("down", ["A."], {"X": "no"}, ("down", "Own.", "Advice.", ("A.", UNREAD))),
+    ],
+)
+def test_the_overview_counts_every_source(level, problems, unread, expected):
+    assert advice.overall(advice.Health(level, "Own.", "Advice."), problems, unread) == expected
 
 
 @pytest.mark.parametrize(

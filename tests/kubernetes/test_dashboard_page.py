@@ -60,23 +60,33 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
         "volume": ({"volume": "mian"}, "KeelFS refuses the grant"),
         "typo": ({"colour": "red"}, "A setting of the StorageClass or the PersistentVolume is wrong"),
         "image": ({"mountImage": "localhost/missing:1"}, "The mount's image cannot be pulled"),
-        "memory": ({"mountMemoryLimit": "24Mi", "mountMemoryRequest": "24Mi"}, "The mount ran out of memory"),
+        "memory": ({"mountMemoryLimit": "24Mi", "mountMemoryRequest": "24Mi"}, "The mount keeps running out of memory"),
+        "room": ({"mountCpuRequest": "1000"}, "The node has no room for the mount pod"),
         "full": ({}, "The claim is full"),
+        "nearly": ({}, "The claim is nearly full"),
     }
     release.install({"dashboard": {"enabled": True}, "certificates": {"clients": ["stranger"]}})
     try:
         for name, (changes, _) in faults.items():
             storage_class(release, f"{namespace.name}-{name}", **changes)
             namespace.claim(name, "1Mi", storageClassName=f"{namespace.name}-{name}")
-            namespace.pod(f"{name}-pod", name, script="fallocate -l 1048576 /data/f; sync /data; sleep 999")
+            size = 966_656 if name == "nearly" else 1_048_576  # 92%, or all
+            namespace.pod(f"{name}-pod", name, script=f"fallocate -l {size} /data/f; sync /data; sleep 999")
         admin, operator = admin_login(release), release.namespace.sh(DASHBOARD, "keelfs token login")
         with forwarded(kubernetes, release) as text:
             for name, (_, cause) in faults.items():
                 row = re.compile(rf"{name}-pod {namespace.name} (Pending|Running) {re.escape(cause)}")
-                eventually(lambda row=row: row.search(text(admin, f"/kubernetes?namespace={namespace.name}")), row.pattern)
-            assert re.search(r"shared by claim Running main node\d 1 0", page := text(operator, "/kubernetes?table=mounts")), (
-                page
-            )
+                eventually(lambda row=row: row.search(text(operator, f"/kubernetes?namespace={namespace.name}")), row.pattern)
+            page = text(operator, "/kubernetes?table=mounts")
+            assert re.search(rf"shared by claim Running {namespace.name}/full main node\d 1 0", page), page
+            assert "keelfs-spare" not in page
+            for login in (operator, admin):
+                page = eventually(lambda login=login: "could not read" not in (now := text(login, "/")) and now, "all sources")
+                assert re.search(r"The servers work, but there are \d+ problems", page), page
+                assert f"kubectl -n {namespace.name} edit pvc nearly" in page
+                assert "Operations per second" in page
+                assert not re.search("Nothing to do|keelfs quota set", page), page
+            assert re.search(rf"{namespace.name}/nearly on node\d", page := text(operator, "/sessions")), page
         assert "login?code" not in logs(release)
         asked = [one for one in kubernetes.audit() if one.get("userAgent", "").startswith("keelfs-dashboard")]
         assert len({one["auditID"] for one in asked if one["verb"] == "list"}) == 7

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -18,12 +17,12 @@ from keelfs.csi import api as kinds
 from keelfs.csi.api import Api
 from keelfs.csi.informer import Informer
 from keelfs.csi.view import records
-from keelfs.csi.view.survey import Place, Records, Survey
+from keelfs.csi.view.survey import Records, Survey
 
 IDLE_S: Final = 600.0
 FRESH_S: Final = 2.0
 _FRESH_FACTOR: Final = 20  # times the duration of a survey, so that surveys take little of the dashboard's time
-_LISTING_S: Final = 10.0  # for how long a visit waits for the first lists
+_LISTING_S: Final = 10.0  # for how long after their start visits wait for the first lists
 _IDLE_CHECK_S: Final = 1.0
 
 
@@ -37,7 +36,8 @@ class Observer:
         self._followed: dict[str, Informer[Any]] = {}  # by field of Records
         self._following: asyncio.Task[None] | None = None
         self._visited_s = 0.0
-        self._surveys: dict[frozenset[Place], tuple[Survey, float]] = {}  # with the end of their freshness
+        self._listed_by_s = 0.0  # on the loop's clock
+        self._surveys: dict[frozenset[records.Limit], tuple[Survey, float]] = {}  # with the end of their freshness
 
     @property
     def trouble(self) -> str:
@@ -49,27 +49,23 @@ class Observer:
         if self._following is None or self._following.done():
             self._followed = self._everything()
             self._following = asyncio.create_task(self._follow())
+            self._listed_by_s = asyncio.get_running_loop().time() + _LISTING_S
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_LISTING_S):
+            async with asyncio.timeout_at(self._listed_by_s):
                 for one in self._followed.values():
                     if not one.is_listed:
                         await one.changed.wait()
         if not all(one.is_listed for one in self._followed.values()):
             raise ClientError(self.trouble or "the lists of Kubernetes are still loading", exit_code=ExitCode.UNAVAILABLE)
 
-    def shared_volumes(self) -> list[str]:
-        """The KeelFS volumes in which claims have directories, the most used first."""
-        counts = Counter(one.volume for one in self._followed["volumes"].by_uid.values() if one.path)
-        return [name for name, _ in counts.most_common()]
-
-    def survey(self, full: frozenset[Place]) -> Survey:
+    def survey(self, limits: frozenset[records.Limit]) -> Survey:
         now_s = self._clock()
         self._surveys = {key: kept for key, kept in self._surveys.items() if now_s < kept[1]}
-        if full not in self._surveys:
+        if limits not in self._surveys:
             found = Records(**{name: one.by_uid.values() for name, one in self._followed.items()})
-            made = Survey(found, full, self.namespace, now_s)
-            self._surveys[full] = made, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
-        return self._surveys[full][0]
+            made = Survey(found, limits, self.namespace, now_s)
+            self._surveys[limits] = made, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
+        return self._surveys[limits][0]
 
     def _everything(self) -> dict[str, Informer[Any]]:
         api = self._api

@@ -8,7 +8,7 @@ from __future__ import annotations
 import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME, PROBLEM
+from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME
 from keelfs.csi.sidecar import layout
 
 if TYPE_CHECKING:
@@ -23,6 +23,15 @@ def _time_s(text: str | None) -> float:
 
 def _condition(found: Json, kind: str) -> Json:
     return next((one for one in found.get("status", {}).get("conditions") or () if one["type"] == kind), {})
+
+
+def _pinned_to(spec: Json) -> str:
+    """The only node that a pod's affinity allows, or ""."""
+    required = spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
+    names = [
+        name for term in required.get("nodeSelectorTerms", ()) for one in term.get("matchFields", ()) for name in one["values"]
+    ]
+    return names[0] if len(names) == 1 else ""
 
 
 class Container(NamedTuple):
@@ -48,6 +57,7 @@ class Container(NamedTuple):
 class Mounted(NamedTuple):
     """What a mount pod serves."""
 
+    mount: str  # its successors have the same
     volume: str
     path: str
     sharing: str
@@ -58,10 +68,11 @@ class Pod(NamedTuple):
     uid: str
     namespace: str
     name: str
-    node: str
+    node: str  # a mount pod has one before it is scheduled
     phase: str
     ready: bool
     started: bool  # an application container, or an init container that is not ours, has run
+    has_volumes: bool  # the kubelet has mounted them all
     created_s: float
     deadline_s: float  # the end of its grace period, if it is being deleted
     reason: str  # such as Evicted or Unschedulable
@@ -81,7 +92,7 @@ class Pod(NamedTuple):
             volume, path, sharing, handle = (
                 notes.get(key, "") for key in (MOUNT_VOLUME, MOUNT_PATH, MOUNT_SHARING, MOUNT_HANDLE)
             )
-            mounted = Mounted(volume, path.strip("/"), sharing, handle)
+            mounted = Mounted(labels[MOUNT_LABEL], volume, path.strip("/"), sharing, handle)
         elif not claims:
             return None
         statuses = [*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())]
@@ -92,10 +103,11 @@ class Pod(NamedTuple):
             uid=metadata["uid"],
             namespace=metadata["namespace"],
             name=metadata["name"],
-            node=spec.get("nodeName", ""),
+            node=spec.get("nodeName") or (_pinned_to(spec) if mounted else ""),
             phase=status.get("phase", "Pending"),
             ready=_condition(pod, "Ready").get("status") == "True",
             started=any(one not in ours and (one.get("containerID") or one["restartCount"]) for one in statuses),
+            has_volumes=_condition(pod, "PodReadyToStartContainers").get("status") == "True",
             created_s=_time_s(metadata.get("creationTimestamp")),
             deadline_s=_time_s(metadata.get("deletionTimestamp")),
             reason=why.get("reason", ""),
@@ -124,12 +136,12 @@ class Claim(NamedTuple):
     capacity: str
     created_s: float
     deleted_s: float
-    said: str  # the controller's condition
+    has_node: bool  # the scheduler has chosen one for its first pod
+    is_resizing: bool
 
     @classmethod
     def of(cls, claim: Json) -> Claim:
         metadata, spec, status = claim["metadata"], claim["spec"], claim.get("status", {})
-        problem = _condition(claim, PROBLEM)
         return cls(
             uid=metadata["uid"],
             namespace=metadata["namespace"],
@@ -141,7 +153,8 @@ class Claim(NamedTuple):
             capacity=status.get("capacity", {}).get("storage", ""),
             created_s=_time_s(metadata.get("creationTimestamp")),
             deleted_s=_time_s(metadata.get("deletionTimestamp")),
-            said=problem.get("message", "")[:_TEXT_MAX] if problem.get("status") == "True" else "",
+            has_node="volume.kubernetes.io/selected-node" in (metadata.get("annotations") or {}),
+            is_resizing=any(_condition(claim, kind).get("status") == "True" for kind in ("Resizing", "ControllerResizeError")),
         )
 
     @property
@@ -167,11 +180,26 @@ class Volume(NamedTuple):
         place = given.get("volume", ""), given.get("path", "").strip("/")
         return cls(found["metadata"]["name"], source["volumeHandle"], *place, given.get("mountSharing", "claim"))
 
+    @property
+    def mark(self) -> str:
+        """By which the KeelFS servers know it, if the controller has created it: its first name."""
+        return self.handle.rpartition(":")[2]
+
     def is_served_by(self, mounted: Mounted) -> bool:
         if mounted.handle:
             return mounted.handle == self.handle
         is_inside = not mounted.path or f"{self.path}/".startswith(f"{mounted.path}/")
         return is_inside and (mounted.volume, mounted.sharing) == (self.volume, self.sharing)
+
+
+class Limit(NamedTuple):
+    """A quota or the capacity of a KeelFS volume, of which at least 90% is used. The KeelFS servers report these."""
+
+    volume: str
+    path: str | None  # without a slash at either end; None if the visitor may not know it
+    mark: str  # of the Volume whose size it is, or ""
+    unit: str  # "bytes" or "inodes"
+    is_reached: bool
 
 
 class StorageClass(NamedTuple):

@@ -11,15 +11,18 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
-    from keelfs.csi.view.records import Claim, Event, Node, Pod, StorageClass
+    from keelfs.csi.view.records import Claim, Event, Limit, Node, Pod, StorageClass
 
 PATIENCE_S: Final = 60.0  # before a wait without any message counts as a problem
 RECENT_S: Final = 15 * 60.0  # for how long a past failure is shown
 _NOT_PULLED: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
-#: Matches `reason: message`. The kubelet also reports a pod's own missing Secrets and ConfigMaps as FailedMount.
-_OF_STORAGE: Final = re.compile(r"FailedMount: .*(MountDevice|rpc error|keelfs)|Mount|Token|Provision")
+_SCHEDULING_S: Final = 20.0  # the driver frees room for a new mount pod within this time
+_ERRORS: Final = ("FailedMount", "TokenFailed", "ProvisioningFailed", "VolumeMismatch")  # reasons of events that explain a wait
+#: These say only that something takes long.
+_VAGUE: Final = re.compile(r'DeadlineExceeded|the mount pod is starting|secret "keelfs-token-\S+ not found')
+_VOLUME: Final = re.compile(r'for volume "([^"]+)"')
 
 
 @dataclass(frozen=True)
@@ -31,16 +34,22 @@ class Case:
     pod: Pod | None = None
     node: Node | None = None  # of the pod; None if it has none, or the node is gone
     has_driver: bool = True  # on that node
+    volumes: Collection[str] = ()  # the names of the pod's PersistentVolumes of KeelFS
+    mounts: Sequence[Pod] = ()  # that serve the pod
+    has_predecessor: bool = False  # of a mount pod: an older one still runs
     claim: Claim | None = None
     storage_class: StorageClass | None = None  # of the claim
     users: int = 0  # the pods of the claim
-    is_full: bool = False
+    own_limit: Limit | None = None  # the claim's size, if it is nearly used up
+    outer_limit: Limit | None = None  # another one that applies to the claim, if it is reached
 
     @cached_property
     def is_starting(self) -> bool:
-        """Of a pod: its storage may be the reason why it does not run."""
+        """Of a pod: it waits for its volumes. One that has them may still wait for its image."""
         pod = self.pod
-        return pod is not None and pod.phase == "Pending" and not pod.started and not pod.deadline_s
+        if pod is None or pod.phase != "Pending" or pod.started or pod.has_volumes or pod.deadline_s:
+            return False
+        return not pod.has_sidecars or all(one.waiting and not one.restarts for one in pod.containers)
 
     @cached_property
     def is_unbound(self) -> bool:
@@ -48,12 +57,20 @@ class Case:
 
     @cached_property
     def messages(self) -> list[str]:
-        """The errors that still apply. Events outlast their causes, so they count only while the object waits."""
-        own = [one.said for one in self.pod.containers] if self.pod else [self.claim.said] if self.claim else []
-        sidecars = self.pod.containers if self.pod and self.pod.has_sidecars else ()
-        is_waiting = (self.is_starting or self.is_unbound) and all(one.waiting and not one.restarts for one in sidecars)
-        told = [one.message for one in self.events if is_waiting and _OF_STORAGE.match(f"{one.reason}: {one.message}")]
-        return [text for text in (*own, *told[:2]) if text and not text.startswith("back-off")]
+        """The errors that still apply. Events outlast their causes, so only the newest counts, while the object waits."""
+        own = [one.said for one in self.pod.containers] if self.pod else []
+        about = self.pod or self.claim
+        told = [one.message for one in self.events if self._is_our_error(one)] if self.is_starting or self.is_unbound else []
+        precise = [text for text in told if not _VAGUE.search(text)]
+        newest = (precise or (told if about and _is_overdue(self, about.created_s) else []))[:1]
+        return [text for text in (*own, *newest) if text and not text.startswith("back-off")]
+
+    def _is_our_error(self, event: Event) -> bool:
+        """The kubelet also reports a pod's Secrets, ConfigMaps and volumes of other drivers as FailedMount."""
+        if event.reason != "FailedMount" or (self.pod and self.pod.mounted):
+            return event.reason in _ERRORS
+        named = _VOLUME.search(event.message)
+        return bool(named and named[1] in self.volumes) or 'secret "keelfs-token-' in event.message
 
 
 class Rule(NamedTuple):
@@ -90,8 +107,8 @@ def _is_recent(case: Case, time_s: float) -> bool:
     return case.now_s - time_s < RECENT_S
 
 
-def _is_overdue(case: Case, time_s: float) -> bool:
-    return 0 < time_s < case.now_s - PATIENCE_S
+def _is_overdue(case: Case, time_s: float, patience_s: float = PATIENCE_S) -> bool:
+    return 0 < time_s < case.now_s - patience_s
 
 
 def _unmounted(case: Case, pod: Pod) -> bool:
@@ -105,23 +122,56 @@ def _not_pulled(case: Case, pod: Pod) -> object:
 
 def _out_of_memory(case: Case, pod: Pod) -> object:
     """The CSI node plugin replaces such a mount pod, and then only its event tells."""
-    told = (one.message for one in case.events if "OOMKilled" in one.message and _is_recent(case, one.last_s))
-    return next(told, "") or any(one.ended == "OOMKilled" and _is_recent(case, one.ended_s) for one in pod.containers)
+    told = (one for one in case.events if one.reason == "MountPodOutOfMemory" or "OOMKilled" in one.message)
+    ends = (one for each in (pod, *case.mounts) for one in each.containers if one.ended == "OOMKilled")
+    return next((one.message for one in told if _is_recent(case, one.last_s)), "") or any(
+        _is_recent(case, one.ended_s) for one in ends
+    )
 
+
+def _lacks_memory(case: Case, pod: Pod) -> object:
+    is_looping = any(one.waiting == "CrashLoopBackOff" and one.ended == "OOMKilled" for one in pod.containers)
+    is_blocked = case.is_starting and (case.messages or _event("MountPodOutOfMemory")(case))
+    return (is_looping or is_blocked) and _out_of_memory(case, pod)
+
+
+def _lacks_room(case: Case, pod: Pod) -> object:
+    is_refused = pod.reason == "Unschedulable" and _is_overdue(case, pod.created_s, _SCHEDULING_S)
+    if pod.mounted and (is_refused or pod.reason.startswith("OutOf")):
+        return pod.said or True
+    return next((text for text in case.messages if "does not fit on its node" in text), "")
+
+
+def _used(limit: Limit) -> str:
+    return f"its {limit.unit} are used up" if limit.is_reached else f"at least 90% of its {limit.unit} are used"
+
+
+_GROW: Final = (
+    "Delete files, or raise its storage request with `kubectl -n {namespace} edit pvc {name}`. That also allows more inodes, "
+    "unless the class sets `inodes`."
+)
+_MORE_MEMORY: Final = "Raise `mountMemoryLimit`, or lower the mount option `buffer_size`."
+_UPGRADE: Final = Rule(
+    "upgrade",
+    "warn",
+    "A new mount pod could not start",
+    "The old one serves meanwhile. Follow the message, or undo the last change of the node settings.",
+    _event("MountUpgradeFailed"),
+)
 
 RULES: Final = (
     Rule(
         "node-down",
         "down",
-        "The node does not respond",
-        "Start {node}. If it is off for good, run `kubectl delete node {node}`, so that its pods can start elsewhere.",
+        "The node is not ready",
+        "See `kubectl describe node {node}`. If it is off for good, delete the Node, so that its pods can start elsewhere.",
         _of_pod(lambda case, pod: pod.node and pod.phase != "Failed" and not (case.node and case.node.ready)),
     ),
     Rule(
         "pod-stuck",
         "down",
         "The pod is stuck in Terminating",
-        "Its volume cannot be unmounted, or its data cannot be stored. Check the servers, the object store, and the driver's "
+        "Unless a finalizer holds it, it may wait for an unmount. Check the servers, the object store, and the driver's "
         "pod on {node}. A forced deletion can lose unsynced data.",
         _of_pod(lambda case, pod: _is_overdue(case, pod.deadline_s)),
     ),
@@ -145,28 +195,31 @@ RULES: Final = (
         "down",
         "The sidecar has no token",
         "The webhook writes it when the claim is bound. See `kubectl -n {driver} logs -l app.kubernetes.io/component=webhook`.",
-        lambda case: not _event("TokenFailed")(case) and _says(r'secret "keelfs-token-\S+ not found')(case),
+        _says(r'secret "keelfs-token-\S+ not found'),
     ),
     Rule(
         "secret",
         "down",
         "The Secret is missing or wrong",
         "Create the Secret that the class or the PersistentVolume names, with `servers`, `ca.crt`, `tls.crt` and `tls.key`.",
-        _says(r"secrets? \S+ (not found|does not exist)|failed to find the secret|the Secret (\S+ )?(is|lacks|has|cannot)"),
-    ),
-    Rule(
-        "grant",
-        "down",
-        "KeelFS refuses the grant",
-        "Give the Secret's certificate a grant for the directory with `keelfs grant add`. Provisioning also needs `--quotas`.",
-        _says(r"has no grant|the grant of|has only the role|--quotas"),
+        _says(r"secrets? \S+ (not found|does not exist)|failed to find the secret|the Secret (is|lacks|has|cannot) "),
     ),
     Rule(
         "certificate",
         "down",
         "A certificate or token is not accepted",
         "Renew the Secret's certificate, and check that `ca.crt` is the cluster's CA. The clocks must agree.",
-        _says(r"certificate|the token (expired|is not valid)"),
+        _says(
+            r"certificate (of \S+ )?(has expired|expired|was not)|client's certificate|check the credentials"
+            r"|the token (expired|is not valid)"
+        ),
+    ),
+    Rule(
+        "grant",
+        "down",
+        "KeelFS refuses the grant",
+        "Give the Secret's certificate a grant for the directory with `keelfs grant add`. Provisioning also needs `--quotas`.",
+        _says(r"has no grant|the grant of|has only the role|\B--quotas"),
     ),
     Rule(
         "store",
@@ -180,35 +233,35 @@ RULES: Final = (
         "down",
         "The KeelFS volume or directory does not exist",
         "Create it, or correct `volume` and `path` in the StorageClass or the PersistentVolume.",
-        _says(r"no (such )?(volume|directory)|(volume|directory) \S+ does not exist"),
+        _says(r"no (such )?(volume|directory)|(volume|directory) \S+ does not exist|lists the volumes|create the directory on"),
     ),
     Rule(
         "servers",
         "down",
         "The metadata servers do not answer",
         "Check the Overview page, `servers` in the Secret, and the network policies.",
-        _says(r"no server answers|cannot attach to|did not answer|no leader"),
+        _says(r"no server answers|is the server running|(servers?|service) (at \S+ )?did not answer|no leader"),
     ),
     Rule(
         "parameters",
         "down",
         "A setting of the StorageClass or the PersistentVolume is wrong",
-        "Create it again with the correct setting. Kubernetes does not allow editing it.",
+        "You can edit `mountOptions`. For any other setting, create it again.",
         _says(r"reference/kubernetes\.md|no mount option"),
     ),
     Rule(
-        "memory",
-        "warn",
-        "The mount ran out of memory",
-        "Programs pause while it restarts. Raise `mountMemoryLimit`, or lower the mount option `buffer_size`.",
-        _of_pod(_out_of_memory),
+        "no-memory",
+        "down",
+        "The mount keeps running out of memory",
+        _MORE_MEMORY,
+        _of_pod(_lacks_memory),
     ),
     Rule(
-        "evicted",
-        "warn",
-        "The node evicted the mount pod",
-        "Free memory or disk space on {node}. Raise `mountMemoryRequest`, or lower `cacheSize`.",
-        _of_pod(lambda _, pod: pod.mounted and pod.phase == "Failed" and (pod.said or pod.reason)),
+        "no-room",
+        "down",
+        "The node has no room for the mount pod",
+        "Delete a pod on {node}, lower `mountCpuRequest` and `mountMemoryRequest`, or share mounts with `mountSharing`.",
+        _of_pod(_lacks_room),
     ),
     Rule(
         "crash",
@@ -218,11 +271,11 @@ RULES: Final = (
         _of_pod(lambda _, pod: next((one.said or True for one in pod.containers if one.waiting == "CrashLoopBackOff"), "")),
     ),
     Rule(
-        "token",
+        "user-namespace",
         "down",
-        "The sidecar's token cannot be issued",
-        "Correct what the message names. A running mount works until its token expires.",
-        _event("TokenFailed"),
+        "KeelFS does not work in user namespaces",
+        "Create the pod again without `hostUsers: false`.",
+        _of_pod(lambda case, pod: not pod.started and any(one.reason == "UserNamespaceUnsupported" for one in case.events)),
     ),
     Rule(
         "not-mounted",
@@ -232,17 +285,38 @@ RULES: Final = (
         lambda case: case.is_starting and next(iter(case.messages), ""),
     ),
     Rule(
-        "unschedulable",
+        "memory",
         "warn",
-        "No node can run the pod",
-        "Add capacity, or change the pod's requests and selectors. Only one pod can use a ReadWriteOncePod claim.",
-        _of_pod(lambda _, pod: pod.reason == "Unschedulable" and "unbound" not in pod.said and (pod.said or True)),
+        "The mount ran out of memory",
+        f"Programs pause while it restarts. {_MORE_MEMORY}",
+        _of_pod(lambda case, pod: not case.is_starting and _out_of_memory(case, pod)),
+    ),
+    Rule(
+        "evicted",
+        "warn",
+        "The node evicted the mount pod",
+        "Free memory or disk space on {node}. Raise `mountMemoryRequest`, or lower `cacheSize`.",
+        _of_pod(lambda _, pod: pod.mounted and pod.reason == "Evicted" and (pod.said or True)),
+    ),
+    Rule(
+        "token",
+        "warn",
+        "The sidecar's token could not be renewed",
+        "Correct what the message names. The mount works until its token expires.",
+        _event("TokenFailed"),
+    ),
+    Rule(
+        "taken",
+        "warn",
+        "Another pod uses the claim",
+        "Only one pod can use a ReadWriteOncePod claim. End the other pod, or use a ReadWriteMany claim.",
+        _of_pod(lambda _, pod: pod.reason == "Unschedulable" and "ReadWriteOncePod" in pod.said and pod.said),
     ),
     Rule(
         "recreated",
         "warn",
         "The mount was lost and created again",
-        "Programs got errors on their open files. Restart the pod: `kubectl -n {namespace} delete pod {name}`.",
+        "Open files were lost. If programs get errors, restart the pod: `kubectl -n {namespace} delete pod {name}`.",
         _event("MountRecreated"),
     ),
     Rule(
@@ -255,17 +329,13 @@ RULES: Final = (
     Rule(
         "restarted",
         "warn",
-        "The mount pod failed and was replaced",
-        "Programs only paused. If it happens again, follow the message.",
-        _event("MountRestarted"),
+        "The mount pod has failed",
+        "Programs wait while the driver replaces it. If it happens again, follow the message.",
+        _of_pod(
+            lambda case, pod: _event("MountRestarted")(case) or (pod.mounted and pod.phase == "Failed" and (pod.said or True))
+        ),
     ),
-    Rule(
-        "upgrade",
-        "warn",
-        "The mount could not be upgraded",
-        "The old version still serves it. Correct `mountImage` in the node settings.",
-        _event("MountUpgradeFailed"),
-    ),
+    _UPGRADE,
     Rule(
         "expiring",
         "warn",
@@ -281,36 +351,41 @@ RULES: Final = (
         _of_claim(lambda _, claim: claim.phase == "Lost"),
     ),
     Rule(
-        "in-use",
-        "warn",
-        "The claim is deleted, but pods still use it",
-        "They keep their data until they end. Delete them to finish: `kubectl -n {namespace} describe pvc {name}` lists them.",
-        _of_claim(lambda case, claim: claim.deleted_s and case.users),
-    ),
-    Rule(
         "no-class",
         "down",
         "The claim's StorageClass does not exist",
-        "Create the class, or create the claim again with one from `kubectl get storageclass`.",
-        _of_claim(lambda case, claim: case.is_unbound and not case.storage_class and claim.storage_class),
+        "Create the class or a PersistentVolume of it, or create the claim again with one from `kubectl get storageclass`.",
+        _of_claim(lambda case, claim: case.is_unbound and not (claim.volume or case.storage_class)),
     ),
     Rule(
-        "controller",
+        "not-bound",
         "down",
-        "The claim cannot be provisioned or expanded",
-        "Correct what the message names. The controller tries again by itself.",
-        lambda case: case.claim and next(iter(case.messages), ""),
+        "The claim is not bound to the PersistentVolume that it names",
+        "Compare their sizes, access modes and classes. No other claim may hold that PersistentVolume.",
+        _of_claim(
+            lambda case, claim: (
+                case.is_unbound and claim.volume and (next(iter(case.messages), "") or _is_overdue(case, claim.created_s))
+            )
+        ),
+    ),
+    Rule(
+        "not-provisioned",
+        "down",
+        "The claim cannot be provisioned",
+        "Correct what the message names. The provisioner tries again by itself.",
+        lambda case: case.is_unbound and next(iter(case.messages), ""),
     ),
     Rule(
         "pending",
         "down",
         "The claim is pending",
-        "The controller may not be running. See `kubectl -n {driver} logs -l app.kubernetes.io/component=controller`.",
+        "The controller may not be running. "
+        "See `kubectl -n {driver} logs -l app.kubernetes.io/component=controller --all-containers`.",
         _of_claim(
             lambda case, claim: (
                 case.is_unbound
                 and _is_overdue(case, claim.created_s)
-                and not (case.storage_class and case.storage_class.waits_for_pod and not case.users)
+                and not (case.storage_class and case.storage_class.waits_for_pod and not claim.has_node)
             )
         ),
     ),
@@ -318,14 +393,44 @@ RULES: Final = (
         "full",
         "down",
         "The claim is full",
-        "Writes fail with EDQUOT or ENOSPC. Delete files, or raise the request with `kubectl -n {namespace} edit pvc {name}`.",
-        lambda case: case.is_full,
+        f"Writes that need more room fail. {_GROW}",
+        lambda case: case.own_limit and case.own_limit.is_reached and _used(case.own_limit),
+    ),
+    Rule(
+        "outer-full",
+        "down",
+        "The KeelFS volume or directory of the claim is full",
+        "A larger request does not help. Delete files, or raise that limit with `keelfs volume set` or `keelfs quota set`.",
+        lambda case: (limit := case.outer_limit) and f"{limit.volume}:/{limit.path}: {_used(limit)}",
+    ),
+    Rule(
+        "in-use",
+        "warn",
+        "The claim is deleted, but pods still use it",
+        "They keep their data until they end. Delete them to finish: `kubectl -n {namespace} describe pvc {name}` lists them.",
+        _of_claim(lambda case, claim: claim.deleted_s and case.users),
+    ),
+    Rule(
+        "not-expanded",
+        "warn",
+        "The claim cannot be expanded",
+        "It keeps its old size. Correct what the message names. The resizer tries again by itself.",
+        _of_claim(lambda case, claim: claim.is_resizing and _event("VolumeResizeFailed")(case)),
+    ),
+    Rule(
+        "nearly-full",
+        "warn",
+        "The claim is nearly full",
+        _GROW,
+        lambda case: case.own_limit and _used(case.own_limit),
     ),
 )
 
 
 def diagnose(case: Case) -> Problem | None:
+    """A mount pod that has not taken over yet stops no program, whatever is wrong with it."""
     for rule in RULES:
         if found := rule.evidence(case):
-            return Problem(rule, found if isinstance(found, str) else "")
+            evidence = found if isinstance(found, str) else ""
+            return Problem(_UPGRADE, evidence or rule.cause) if case.has_predecessor else Problem(rule, evidence)
     return None

@@ -11,7 +11,7 @@ from keelfs.csi.view.rules import RULES, Case, Problem, diagnose
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from keelfs.csi.view.records import Claim, Event, Mounted, Node, Pod, StorageClass, Volume
+    from keelfs.csi.view.records import Claim, Event, Limit, Mounted, Node, Pod, StorageClass, Volume
 
 T = TypeVar("T")
 
@@ -21,9 +21,6 @@ TABLES: Final = {"pods": "Pods", "claims": "Claims", "mounts": "Mount pods", "no
 _OWN_FIRST: Final = ("node-down", "pod-stuck")
 _RANKS: Final = {rule.key: (rule.level != "down", at) for at, rule in enumerate(RULES)}
 _NO_PROBLEM: Final = (True, len(RULES))
-
-#: A volume of KeelFS, and a directory in it.
-Place = tuple[str, str]
 
 
 class Records(NamedTuple):
@@ -47,7 +44,7 @@ class Row(Generic[T]):
     record: T
     problem: Problem | None = None
     source: Row[Any] | None = None  # of the problem, if that is another row
-    claims: Sequence[Row[Claim]] = ()  # of a pod
+    claims: Sequence[Row[Claim]] = ()  # of a pod or a mount pod
     mounts: Sequence[Row[Pod]] = ()  # of a pod or a node
     pods: int = 0  # that use the claim, the mount pod or the node
     volume: Volume | None = None  # of a claim
@@ -57,9 +54,23 @@ class Row(Generic[T]):
     def rank(self) -> tuple[bool, int]:
         return _RANKS[self.problem.rule.key] if self.problem else _NO_PROBLEM
 
+    @property
+    def label(self) -> str:
+        """What users call it. They know a mount pod by its claims."""
+        if self.table != "mounts" or not self.claims:
+            return f"{self.namespace}/{self.name}"
+        more = f" and {len(self.claims) - 1} more" if len(self.claims) > 1 else ""
+        return f"{self.claims[0].label}{more} on {self.node}"
+
     def mentions(self, text: str) -> bool:
         names = (self.name, self.node, *(one.name for one in self.claims), *(one.name for one in self.mounts))
         return any(text in name for name in names)
+
+
+def _places(volume: Volume) -> list[tuple[str, str]]:
+    """Its directory and those above it."""
+    names = volume.path.split("/")
+    return [(volume.volume, "/".join(names[:depth])) for depth in range(len(names), -1, -1)]
 
 
 class Finding(NamedTuple):
@@ -68,12 +79,20 @@ class Finding(NamedTuple):
     example: Row[Any]
     counts: Counter[str]  # by table
 
+    @property
+    def summary(self) -> str:
+        """One sentence."""
+        example = self.example
+        assert example.problem is not None
+        others = self.counts[example.table] - 1
+        return f"{example.problem.rule.cause}: {example.label}{f', and {others:,} more' if others > 0 else ''}."
+
 
 class Survey:
-    """`tables`: the rows of each, those with problems first. `full`: the places whose quotas are used up. `driver`: the
-    driver's namespace; pods elsewhere only pretend to be mount pods."""
+    """`tables`: the rows of each, those with problems first. `driver`: the driver's namespace; pods elsewhere only pretend
+    to be mount pods."""
 
-    def __init__(self, records: Records, full: Collection[Place], driver: str, now_s: float) -> None:
+    def __init__(self, records: Records, limits: Collection[Limit], driver: str, now_s: float) -> None:
         self.now_s: Final = now_s
         self._nodes = {one.name: one for one in records.nodes}
         self._with_driver = set(records.with_driver)
@@ -82,8 +101,8 @@ class Survey:
             self._events[event.about].append(event)
         self._shown_events: list[Row[Event]] = []
         applications = [pod for pod in records.pods if pod.mounted is None or pod.namespace != driver]
-        claims = self._claims(records, applications, full)
-        mounts = [self._pod("mounts", pod) for pod in records.pods if pod.mounted and pod.namespace == driver]
+        claims = self._claims(records, applications, limits)
+        mounts = self._mounts([pod for pod in records.pods if pod.mounted and pod.namespace == driver], claims.values())
         on_nodes: defaultdict[str, list[Row[Pod]]] = defaultdict(list)
         for row in mounts:
             on_nodes[row.node].append(row)
@@ -94,6 +113,9 @@ class Survey:
             rows.sort(key=lambda row: (row.rank, row.namespace, row.name))
         newest = sorted(self._shown_events, key=lambda row: -row.record.last_s)
         self.tables: Final = tables | {"events": newest}
+        self.claims_by_mark: Final = {row.volume.mark: row for row in claims.values() if row.volume}
+        self.claims_by_place: Final = {(row.volume.volume, row.volume.path): row for row in claims.values() if row.volume}
+        self.mounts_by_name: Final = {row.name: row for row in mounts if row.claims}
 
     def findings(self, namespace: str) -> list[Finding]:
         """The most serious first. `namespace`: "" for all."""
@@ -115,23 +137,47 @@ class Survey:
             rows = [row for row in rows if row.problem and row.problem.rule.key == problem]
         return [row for row in rows if row.mentions(text)] if text else rows
 
-    def _claims(self, records: Records, pods: list[Pod], full: Collection[Place]) -> dict[tuple[str, str], Row[Claim]]:
+    def _claims(self, records: Records, pods: list[Pod], limits: Collection[Limit]) -> dict[tuple[str, str], Row[Claim]]:
         """Those of KeelFS, and pending ones without an existing class, which may be meant for it."""
         volumes, classes = {one.name: one for one in records.volumes}, {one.name: one for one in records.classes}
         users = Counter((pod.namespace, name) for pod in pods if pod.phase != "Failed" for name in pod.claims)
+        own = {(one.volume, one.mark): one for one in limits if one.mark}
+        reached = {(one.volume, one.path): one for one in limits if one.is_reached}
         rows = {}
         for claim in records.claims:
             key, volume, kind = (claim.namespace, claim.name), volumes.get(claim.volume), classes.get(claim.storage_class)
             if volume or (claim.phase != "Bound" and (kind.is_ours if kind else claim.storage_class)):
-                is_full = volume is not None and ((volume.volume, volume.path) in full or (volume.volume, "") in full)
-                events = self._events_of(claim, "")
-                case = Case(self.now_s, events, claim=claim, storage_class=kind, users=users[key], is_full=is_full)
+                own_limit = own.get((volume.volume, volume.mark)) if volume else None
+                outer_limit = next(filter(None, map(reached.get, _places(volume))), None) if volume and reached else None
+                case = Case(
+                    self.now_s,
+                    self._events_of(claim, ""),
+                    claim=claim,
+                    storage_class=kind,
+                    users=users[key],
+                    own_limit=own_limit,
+                    outer_limit=outer_limit,
+                )
                 rows[key] = Row("claims", *key, "", claim, diagnose(case), pods=users[key], volume=volume)
         return rows
 
-    def _pod(self, table: str, pod: Pod) -> Row[Pod]:
-        case = Case(self.now_s, self._events_of(pod, pod.node), pod, self._nodes.get(pod.node), pod.node in self._with_driver)
-        return Row(table, pod.namespace, pod.name, pod.node, pod, diagnose(case))
+    def _case(self, pod: Pod, **more: Any) -> Case:
+        events, node = self._events_of(pod, pod.node), self._nodes.get(pod.node)
+        return Case(self.now_s, events, pod, node, pod.node in self._with_driver, **more)
+
+    def _mounts(self, pods: list[Pod], claims: Iterable[Row[Claim]]) -> list[Row[Pod]]:
+        by_handle = {row.volume.handle: [row] for row in claims if row.volume}
+        running: set[tuple[str, str]] = set()  # nodes and mounts
+        rows = []
+        for pod in sorted(pods, key=lambda one: one.created_s):
+            assert pod.mounted is not None
+            problem = diagnose(self._case(pod, has_predecessor=(pod.node, pod.mounted.mount) in running))
+            rows.append(
+                Row("mounts", pod.namespace, pod.name, pod.node, pod, problem, claims=by_handle.get(pod.mounted.handle, ()))
+            )
+            if pod.state == "Running" and not (problem and problem.rule.level == "down"):
+                running.add((pod.node, pod.mounted.mount))
+        return rows
 
     def _applications(
         self, pods: list[Pod], claims: dict[tuple[str, str], Row[Claim]], mounts: list[Row[Pod]]
@@ -140,26 +186,30 @@ class Survey:
         for row in mounts:
             if (mounted := row.record.mounted) is not None:
                 by_handle[row.node, mounted.handle].append((mounted, row))
+        served: defaultdict[str, dict[str, Row[Claim]]] = defaultdict(dict)  # by mount pod and handle
         for pod in pods:
             if not (used := [claims[key] for name in pod.claims if (key := (pod.namespace, name)) in claims]):
                 continue
-            row = self._pod("pods", pod._replace(mounted=None, containers=()) if pod.mounted else pod)
-            volumes = [] if pod.has_sidecars else [one.volume for one in used if one.volume]
-            serving = {
-                one.name: one
-                for volume in volumes
-                for handle in (volume.handle, "")
-                for mounted, one in by_handle.get((pod.node, handle), ())
-                if volume.is_served_by(mounted)
-            }
-            row.claims, row.mounts = used, list(serving.values())
-            for one in row.mounts:
-                one.pods += 1
-            if not (row.problem and row.problem.rule.key in _OWN_FIRST):
-                related: list[Row[Any]] = [*row.mounts, *used, row]
-                worst = min(related, key=lambda one: one.rank)
-                row.problem, row.source = worst.problem, None if worst is row else worst
+            volumes = [(claim, claim.volume) for claim in used if claim.volume and not pod.has_sidecars]
+            serving = {}
+            for claim, volume in volumes:
+                for mounted, one in (*by_handle.get((pod.node, volume.handle), ()), *by_handle.get((pod.node, ""), ())):
+                    if volume.is_served_by(mounted):
+                        serving[one.name], served[one.name][volume.handle] = one, claim
+            record = pod._replace(mounted=None, containers=()) if pod.mounted else pod
+            case = self._case(record, volumes=[one.name for _, one in volumes], mounts=[one.record for one in serving.values()])
+            row = Row("pods", pod.namespace, pod.name, pod.node, record, claims=used, mounts=list(serving.values()))
+            if pod.phase != "Failed" or pod.deadline_s:  # otherwise it needs no storage any more
+                for one in row.mounts:
+                    one.pods += 1
+                row.problem = diagnose(case)
+                if not (row.problem and row.problem.rule.key in _OWN_FIRST):
+                    related: list[Row[Any]] = [*row.mounts, *used, row]
+                    worst = min(related, key=lambda one: one.rank)
+                    row.problem, row.source = worst.problem, None if worst is row else worst
             yield row
+        for mount in mounts:
+            mount.claims = mount.claims or list(served[mount.name].values())
 
     def _node_rows(self, pods: list[Row[Pod]], mounts: dict[str, list[Row[Pod]]]) -> list[Row[Node]]:
         counts = Counter(row.node for row in pods)
