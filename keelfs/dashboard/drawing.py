@@ -73,7 +73,7 @@ def chart(
     highest = max((value for samples in series for _, value in samples), default=0)
     scale = max(unit**power for power in range(_POWERS) if unit**power <= max(highest, 1))
     top = next(step * scale for step in (2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, unit) if step * scale >= highest)
-    lines = []
+    lines: list[Line] = []
     for number, samples in enumerate(series):
         runs: list[list[tuple[float, float]]] = []
         for at, (time_s, value) in enumerate(samples):

@@ -29,6 +29,7 @@ QUOTAS_SHOWN: Final = 200
 SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 86400}
 SORTS: Final = ("latency", "operations", "read", "written", "errors", "hits", "host")
 _GAP_S: Final = 35.0  # the leader's periods are 20 s apart
+_SHORT_SPAN_S: Final = 600  # of the charts of a new leader
 _PAGE_MAX: Final = 1_000_000
 _IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NAME))
 
@@ -68,21 +69,23 @@ async def overview(visit: Visit) -> Shown:
         "findings": findings,
         "hints": hints,
         "timeline": timeline,
-        "charts": {} if isinstance(timeline, ClientError) else _last_hour(timeline.periods),
-    }
+    } | ({} if isinstance(timeline, ClientError) else _last_hour(timeline.periods))
 
 
-def _last_hour(periods: Sequence[activity_pb2.Period]) -> dict[str, drawing.Chart]:
+def _last_hour(periods: Sequence[activity_pb2.Period]) -> Shown:
+    span_s = SPANS_S["hour"] if periods and periods[0].age_s > _SHORT_SPAN_S else _SHORT_SPAN_S
+
     def chart(unit: int, *values: Callable[[activity_pb2.Period], float | None]) -> drawing.Chart:
         series = [[(-one.age_s, found) for one in periods if (found := value(one)) is not None] for value in values]
-        return drawing.chart(series, unit, (-SPANS_S["hour"], 0), _GAP_S)
+        return drawing.chart(series, unit, (-span_s, 0), _GAP_S)
 
-    return {
+    charts = {
         "operations": chart(1000, lambda one: one.operations_per_s),
         "data": chart(1024, lambda one: one.read_bytes_per_s, lambda one: one.written_bytes_per_s),
         "latency": chart(1000, lambda one: 1e6 * one.p99_s if one.HasField("p99_s") else None),  # in microseconds
         "errors": chart(1000, lambda one: 60 * one.errors_per_s),
     }
+    return {"charts": charts, "minutes": span_s // 60}
 
 
 async def nodes(visit: Visit) -> Shown:

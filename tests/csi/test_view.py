@@ -250,7 +250,7 @@ def test_a_remedy_names_the_object_that_has_the_problem():
     (finding,) = survey(*CASES["crash"]).findings("")
     assert (finding.example.name, finding.counts) == ("m", {"pods": 1, "mounts": 1})
     assert survey(*CASES["crash"]).findings("team")[0].example.name == "m"
-    assert finding.summary == "The mount keeps failing: team/data on n0."
+    assert finding.summary == "The mount keeps failing (mount team/data on n0)."
 
 
 def test_other_storage_is_left_out():

@@ -86,7 +86,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
                 assert f"kubectl -n {namespace.name} edit pvc nearly" in page
                 assert "Operations per second" in page
                 assert not re.search("Nothing to do|keelfs quota set", page), page
-            assert re.search(rf"{namespace.name}/nearly on node\d", page := text(operator, "/sessions")), page
+            assert re.search(rf"{namespace.name}/ ?nearly on node\d", page := text(operator, "/sessions")), page
         assert "login?code" not in logs(release)
         asked = [one for one in kubernetes.audit() if one.get("userAgent", "").startswith("keelfs-dashboard")]
         assert len({one["auditID"] for one in asked if one["verb"] == "list"}) == 7

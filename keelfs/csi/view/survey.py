@@ -85,7 +85,8 @@ class Finding(NamedTuple):
         example = self.example
         assert example.problem is not None
         others = self.counts[example.table] - 1
-        return f"{example.problem.rule.cause}: {example.label}{f', and {others:,} more' if others > 0 else ''}."
+        more = f" and {others:,} more" if others > 0 else ""
+        return f"{example.problem.rule.cause} ({example.table.removesuffix('s')} {example.label}{more})."
 
 
 class Survey:
