@@ -24,6 +24,9 @@ POD_NAME: Final = f"{CSI_PREFIX}pod.name"
 POD_NAMESPACE: Final = f"{CSI_PREFIX}pod.namespace"
 POD_UID: Final = f"{CSI_PREFIX}pod.uid"
 
+#: The DaemonSet whose pods reserve a slot for a mount pod on each node.
+PLACEHOLDER: Final = "keelfs-placeholder"
+
 #: The label of a mount pod, whose value its successors share, and its annotations. Only a mount for one claim has a handle.
 MOUNT_LABEL: Final = f"{PREFIX}mount"
 MOUNT_VOLUME: Final = f"{PREFIX}volume"

@@ -59,13 +59,16 @@ class FileCluster:
         for pod in found:
             if not runs(pod["pid"]):
                 reason = "CrashLoopBackOff" if pod["pid"] else "ErrImagePull"
-                pod["status"] = {"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]}
+                pod["status"] = {"containerStatuses": [{"name": "mount", "state": {"waiting": {"reason": reason}}}]}
         return found
 
     async def pod(self, uid: str) -> None:
         """No application pod is known."""
 
-    async def create_pod(self, pod: Json) -> None:
+    async def mount_pod(self, name: str) -> Json | None:
+        return next((pod for pod in await self.pods() if pod["metadata"]["name"] == name), None)
+
+    async def create_pod(self, pod: Json) -> str:
         if (self._directory / "no-pods").exists():
             raise ApiError("exceeded quota", 403)
         name, [container] = pod["metadata"]["name"], pod["spec"]["containers"]
@@ -73,7 +76,7 @@ class FileCluster:
         places = {one["name"]: one["hostPath"]["path"] for one in pod["spec"]["volumes"] if "hostPath" in one}
         places["cache"] = f"{places['state']}/cache"
         if path.exists():
-            return
+            return str(name)
         if container["image"] != MISSING_IMAGE:
             words = [re.sub("=/(state|cache|key)", lambda found: f"={places[found[1]]}", word) for word in container["args"]]
             command = ["unshare", "--uts", "sh", "-c", 'hostname "$0"; exec "$@"', name, sys.executable, "-m", "keelfs", *words]
@@ -82,6 +85,7 @@ class FileCluster:
             pid = self._processes[-1].pid
         path.with_suffix(".new").write_text(json.dumps({**pod, "metadata": {**pod["metadata"], "uid": name}, "pid": pid}))
         path.with_suffix(".new").replace(path)
+        return str(name)
 
     async def delete_pod(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):

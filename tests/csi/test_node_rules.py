@@ -15,9 +15,8 @@ from keelfs.base import mount_table
 from keelfs.csi import api
 from keelfs.csi.node import mount as node_mount
 from keelfs.csi.node.cluster import Cluster
-from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.host import Host, Times
-from keelfs.csi.node.record import Record, Staged
+from keelfs.csi.node.record import Record
 from keelfs.csi.node.settings import NodeSettings
 from keelfs.csi.node.state_dir import StateDir
 from keelfs.fuseclient.takeover import descriptors
@@ -33,18 +32,8 @@ class FakeCluster:
     def __init__(self) -> None:
         self.by_name: dict[str, api.Json] = {"first": {"metadata": {"name": "first", "namespace": self.namespace}}}
 
-    async def pods(self, age_s: float = 0.0) -> list[api.Json]:
-        return list(self.by_name.values())
-
-    async def create_pod(self, pod: api.Json) -> None:
-        self.by_name[pod["metadata"]["name"]] = pod
-
     async def delete_pod(self, name: str) -> None:
         self.by_name.pop(name, None)
-
-    def owners(self) -> list[str]:
-        """The UIDs of the Nodes that own the pods."""
-        return [owner["uid"] for pod in self.by_name.values() for owner in pod["metadata"].get("ownerReferences", ())]
 
 
 @pytest.fixture
@@ -100,19 +89,14 @@ async def test_a_mount_outlives_a_failure_to_report_its_problem(
     assert not mount.home.exists()
 
 
-async def test_a_new_pod_belongs_to_the_node_that_has_registered_again(
-    mount: node_mount.Mount, host: Host, cluster: FakeCluster
-) -> None:
-    mount.credentials = Credentials.parse({"servers": "meta", "insecure": "true"})
-    mount.record.volumes["a"] = Staged(staging_path="/staged", mode=1, path="")
-    running = asyncio.create_task(mount.run())
-    await until(lambda: cluster.owners() == ["old"])
-    host.metadata = {"uid": "new"}
-    mount.record.pod_digest = ""  # it needs another pod
-    await until(lambda: cluster.owners() == ["new"])
-    mount.record.volumes.clear()
-    await running
-    assert not cluster.by_name
+async def test_a_new_pod_belongs_to_the_node_that_has_registered_again() -> None:
+    client = AsyncMock(api.Api, namespace="keelfs")
+    client.get.side_effect = [{"metadata": {"uid": uid}} for uid in ("old", "new")]
+    client.create.return_value = {"metadata": {"uid": "1"}}
+    cluster = Cluster(client, "node1", "")
+    for _ in range(2):
+        await cluster.create_pod({"metadata": {"name": "a"}})
+    assert [call.args[1]["metadata"]["ownerReferences"][0]["uid"] for call in client.create.call_args_list] == ["old", "new"]
 
 
 async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_the_api_server(

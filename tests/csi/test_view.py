@@ -9,6 +9,7 @@ import pytest
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.api import Api, timestamp
+from keelfs.csi.node.mount_pod import OUT_OF_MEMORY
 from keelfs.csi.view import observer, records
 from keelfs.csi.view.rules import RECENT_S, RULES
 from keelfs.csi.view.survey import Records, Survey
@@ -86,8 +87,8 @@ def unbound(message="", **options):
     ]
 
 
-def told(reason, when=NOW):
-    return [event(pod("app"), reason, "details", when)]
+def told(reason, when=NOW, message="details"):
+    return [event(pod("app"), reason, message, when)]
 
 
 def with_sidecar(**container):
@@ -122,7 +123,7 @@ CASES = {
     "no-volume": unbound("there is no volume 'mian'"),
     "servers": unbound("no server answers on the admin address meta:7421"),
     "parameters": unbound("colour: there is no such setting (see docs/reference/kubernetes.md)"),
-    "no-memory": [*starting("the mount pod is starting"), *told("MountPodOutOfMemory")],
+    "no-memory": [*starting("the mount pod is starting"), *told("MountRestarted", message=OUT_OF_MEMORY)],
     "no-room": [waiting_mount_pod("m"), pod("app", "data", status=WAITING)],
     "user-namespace": [pod("app", "data", status=WAITING), *told("UserNamespaceUnsupported", LONG_AGO)],
     "memory": [mount_pod("m", HANDLE, lastState=ended("OOMKilled"))],
@@ -149,7 +150,7 @@ CASES = {
 MISTAKEN = {
     "killed while it starts": ("no-memory", [*CASES["memory"], *starting("the mount pod is starting")]),
     "killed in a loop": ("no-memory", [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("OOMKilled"))]),
-    "killed, and replaced": ("memory", told("MountPodOutOfMemory")),
+    "killed, and replaced": ("memory", told("MountRestarted", message=OUT_OF_MEMORY)),
     "refused by the kubelet": ("no-room", [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "OutOfpods"}}]),
     "ended with its node": ("restarted", [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Terminated"}}]),
     "a successor without room": ("upgrade", [waiting_mount_pod("next", labels={"keelfs.io/mount": "m"})]),
@@ -207,7 +208,7 @@ def test_no_false_cause(case):
 
 def test_the_limits_of_others_are_no_problem_and_neither_is_a_placeholder():
     others = [limit("claims/team/dat", "pv-other"), limit(None, ""), limit("", "", is_reached=False)]
-    placeholder = pod("keelfs-spare-x", namespace="keelfs", node="", status=unscheduled("1 Too many pods"))
+    placeholder = pod("keelfs-placeholder-x", namespace="keelfs", node="", status=unscheduled("1 Too many pods"))
     assert not survey(placeholder, limits=others).findings("")
 
 

@@ -79,7 +79,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
                 eventually(lambda row=row: row.search(text(operator, f"/kubernetes?namespace={namespace.name}")), row.pattern)
             page = text(operator, "/kubernetes?table=mounts")
             assert re.search(rf"shared by claim Running {namespace.name}/full main node\d 1 0", page), page
-            assert "keelfs-spare" not in page
+            assert "keelfs-placeholder" not in page
             for login in (operator, admin):
                 page = eventually(lambda login=login: "could not read" not in (now := text(login, "/")) and now, "all sources")
                 assert re.search(r"The servers work, but there are \d+ problems", page), page

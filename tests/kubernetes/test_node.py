@@ -69,18 +69,38 @@ def _check_that_a_node_is_confined(release: Release, mount_pod: Json) -> None:
         spec["containers"][0] |= container or {}
         return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": f"keelfs-mount-{name}", "labels": labels}, "spec": spec}
 
-    volumes = mount_pod["spec"]["volumes"]
+    volumes, loot = mount_pod["spec"]["volumes"], {"name": "keelfs-admin"}
     attempts = [
         creation("elsewhere", nodeName="node2"),
+        creation("anywhere", nodeName=None, affinity=None),
+        creation(
+            "near", nodeName=None, affinity=json.loads(json.dumps(mount_pod["spec"]["affinity"]).replace("node1", "node2"))
+        ),
         creation("account", serviceAccountName="keelfs-node"),
-        creation("service", {"app.kubernetes.io/component": "meta"}),
+        creation("service", {"app.kubernetes.io/name": "keelfs", "app.kubernetes.io/component": "meta"}),
         creation("volume", volumes=[*volumes, {"name": "loot", "secret": {"secretName": "keelfs-admin"}}]),
         creation("claim", volumes=[*volumes, {"name": "loot", "persistentVolumeClaim": {"claimName": "data-keelfs-meta-0"}}]),
         creation("variables", container={"envFrom": [{"secretRef": {"name": "keelfs-admin"}}]}),
-        creation("pull", imagePullSecrets=[{"name": "keelfs-admin"}]),
+        creation("projected", volumes=[*volumes, {"name": "loot", "projected": {"sources": [{"secret": loot}]}}]),
+        creation("first", initContainers=[{"name": "a", "image": WORKLOAD, "envFrom": [{"secretRef": loot}]}]),
+        creation("pull", imagePullSecrets=[loot]),
+        creation("twice", imagePullSecrets=[loot, loot]),
     ]
-    listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": [creation("allowed"), *attempts]})
+    forged = {"manager": "kubectl-create", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1"}
+    for number, fields in enumerate(([{}], [forged | {"fieldsV1": {"f:spec": {}}}], [forged | {"operation": "wrong"}])):
+        attempts.append(creation(f"hidden{number}", imagePullSecrets=[loot]))
+        attempts[-1]["metadata"]["managedFields"] = fields
+    # What the webhooks of service meshes, monitoring agents and workload identities add.
+    added = creation(
+        "changed",
+        {"app.kubernetes.io/managed-by": "other"},
+        {"env": [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}}]},
+        initContainers=[{"name": "proxy", "image": WORKLOAD, "restartPolicy": "Always"}],
+        volumes=[*volumes, {"name": "identity", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}],
+    )
+    listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": [creation("allowed"), added, *attempts]})
     said = refusal("create", "--dry-run=server", "--validate=false", "--filename=-", stdin=listed)
-    assert said.count("ValidatingAdmissionPolicy") == len(attempts) == len(said.splitlines()), said
+    assert said.count("ValidatingAdmissionPolicy") == len(attempts), said
+    assert not [name for name in ("allowed", "changed") if f"keelfs-mount-{name}" in said], said
     assert "its own node" in refusal("delete", "--dry-run=server", "--wait=false", "pod", "keelfs-meta-0")
     assert "Forbidden" in refusal("get", "secret", "keelfs-admin")

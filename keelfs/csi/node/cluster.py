@@ -11,6 +11,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.csi import api, secret
 from keelfs.csi.api import Api, ApiError, Json
+from keelfs.csi.names import PLACEHOLDER
 
 _TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
 _KUBELET_AGAIN_S: Final = 60.0
@@ -63,13 +64,35 @@ class Cluster:
                     self._pods, self._read_s = found, began_s
         return known()
 
-    async def create_pod(self, pod: Json) -> None:
-        """It is no error if the pod exists."""
+    async def mount_pod(self, name: str) -> Json | None:
+        """None if it does not exist. Only the API server knows a pod that is not scheduled yet."""
+        found = next((pod for pod in await self._own_pods() if pod["metadata"]["name"] == name), None)
+        return found or await self._api.get(api.POD, name, self.namespace)
+
+    async def create_pod(self, pod: Json) -> str:
+        """Returns its UID. It is no error if the pod exists."""
+        # `kubectl drain` refuses pods without a controller. A Node that registers again has another UID, and Kubernetes
+        # deletes the pods that name the old one.
+        owner = {"apiVersion": "v1", "kind": "Node", "name": self._node_name, "uid": (await self.node())["uid"]}
+        metadata = pod["metadata"] | {"ownerReferences": [owner | {"controller": True}]}
         try:
-            await self._api.create(api.POD, pod)
+            made = await self._api.create(api.POD, pod | {"metadata": metadata})
         except ApiError as error:
-            if error.status != HTTPStatus.CONFLICT:
+            found = (
+                await self._api.get(api.POD, metadata["name"], self.namespace) if error.status == HTTPStatus.CONFLICT else None
+            )
+            if found is None:
                 raise
+            made = found
+        return str(made["metadata"]["uid"])
+
+    async def delete_placeholder(self) -> bool:
+        """Free the slot and the resources that the node's placeholder pod reserves. Returns whether it had any."""
+        names = [name for pod in await self._own_pods() if (name := pod["metadata"]["name"]).startswith(f"{PLACEHOLDER}-")]
+        for name in names:
+            await self._api.delete(api.POD, name, self.namespace, grace_s=0)
+            _log.info("deleted the placeholder pod, because the node is full", pod=name)
+        return bool(names)
 
     async def delete_pod(self, name: str) -> None:
         """Of a mount pod that holds no data, so it needs no time to end."""
@@ -88,6 +111,9 @@ class Cluster:
     async def secret(self, name: str, namespace: str) -> dict[str, str] | None:
         found = await self._api.get(api.SECRET, name, namespace)
         return None if found is None else secret.values(found)
+
+    async def _own_pods(self) -> list[Json]:
+        return [pod for pod in await self.pods(0.5) if pod["metadata"]["namespace"] == self.namespace]
 
     @property
     def _has_kubelet(self) -> bool:

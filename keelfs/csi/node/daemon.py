@@ -34,6 +34,7 @@ async def running(host: Host, topology_keys: Sequence[str] = ()) -> AsyncIterato
 
     jobs: list[tuple[Callable[[], Awaitable[None]], float]] = [
         (host.read_settings, times.settings_s),
+        (host.keep_weight, times.report_s),
         (service.release_unclaimed, times.settings_s),
         (mounts.renew_tokens, times.maintenance_s),
         (mounts.renew_keys, times.report_s),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.csi.names import DRIVER
+from keelfs.csi.node import control_groups
 from keelfs.csi.node.settings import NodeSettings
 
 if TYPE_CHECKING:
@@ -46,6 +47,8 @@ class Host:
     times: Times = field(default_factory=Times)
     settings: NodeSettings = field(default_factory=NodeSettings)
     metadata: dict[str, Any] = field(default_factory=dict)  # of the Node object; empty until the API server has answered
+    cgroup_root: Path = control_groups.ROOT
+    own_group: control_groups.PodGroup | None = None
     _text: bytes | None = None
     _upgrade_s: float = 0.0
 
@@ -75,6 +78,11 @@ class Host:
     async def forget_labels(self) -> None:
         """Let the next `read_settings` ask for the node's labels again."""
         self._text = None
+
+    async def keep_weight(self) -> None:
+        """Of the node plugin's own pod. systemd resets it when it reloads."""
+        if self.own_group is not None:
+            self.own_group.raise_weight()
 
     def may_upgrade(self) -> bool:
         """Mounts take turns, because each needs two pods for a moment."""

@@ -102,6 +102,10 @@ class Mount:
     def is_serving(self) -> bool:
         return self._mounted is not None and self._state.status().state is State.SERVING and self._state.has_holder()
 
+    @property
+    def _is_out_of_memory(self) -> bool:
+        return self._pods.trouble == mount_pod.OUT_OF_MEMORY
+
     def problem(self) -> str:
         """Why the mount does not serve, and what to do; empty if it serves."""
         if self.is_serving:
@@ -110,7 +114,7 @@ class Mount:
         where = f"{self.record.pod} -n {self._host.cluster.namespace}"
         return (
             self._error
-            or (said and f"the mount failed: {said}")
+            or (said and not self._is_out_of_memory and f"the mount failed: {said}")
             or self._pods.trouble
             or f"the mount pod is starting; see kubectl describe pod {where}"
         )
@@ -235,14 +239,14 @@ class Mount:
         host, secret = self._host, self._own_credentials().secret
         if not host.metadata:
             raise ClientError("the driver has not read its settings and its Node yet; see its log")
-        inputs = host.settings, secret, host.metadata["uid"]  # Kubernetes deletes a pod whose owner is an earlier Node
+        inputs = host.settings, secret
         if self._wanted is None or self._wanted[0] != inputs:
             pod = mount_pod.build(host, self.home.name, self.record, secret, self._state.path)
             caches.prepare(host.settings.for_mount(self.record.settings), self.record)
             self._wanted = inputs, pod, mount_pod.digest_of(pod, secret)
         known = self._pods.trouble
         await self._pods.reconcile(*self._wanted[1:])
-        if self._pods.trouble not in ("", known) and self.record.served and not self.is_serving:
+        if self._pods.trouble not in ("", known) and self.record.served and (self._is_out_of_memory or not self.is_serving):
             await self.warn("MountRestarted", self._pods.trouble)
 
     def _own_credentials(self) -> Credentials:

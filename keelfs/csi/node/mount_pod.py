@@ -31,12 +31,17 @@ _CACHE_GROUP: Final = 65532
 _LEAVING_S: Final = 120
 _STORING_S: Final = 60
 
+OUT_OF_MEMORY: Final = (
+    "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower the option buffer_size"
+)
+_CONTAINER: Final = "mount"
 _PULL: Final = "check mountImage and the chart's imagePullSecrets"
+_FULL: Final = "delete a pod on this node, lower the mount's requests, or let claims share mounts with mountSharing"
 _REMEDIES: Final = {
     **dict.fromkeys(("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"), _PULL),
-    "OOMKilled": "raise mountMemoryLimit, or lower the mount option buffer_size",
     "StartError": "check that mountImage is an image of KeelFS",
-    **dict.fromkeys(("OutOfcpu", "OutOfmemory", "OutOfpods"), "free some room on the node, or lower the mount's requests"),
+    **dict.fromkeys(("OutOfcpu", "OutOfmemory", "OutOfpods"), _FULL),
+    "Evicted": "the node lacks memory or disk space; set mountMemoryRequest, or lower cacheSize",
 }
 
 
@@ -48,7 +53,7 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
     annotations[MOUNT_SHARING] = record.settings.get("mountSharing", "claim")
     annotations["cluster-autoscaler.kubernetes.io/daemonset-pod"] = "true"  # it does not keep an idle node alive
     container = {
-        "name": "mount",
+        "name": _CONTAINER,
         "image": settings.mount_image,
         "imagePullPolicy": "IfNotPresent",  # a successor must start while the registry is down
         "command": ["keelfs"],
@@ -64,6 +69,7 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
         },
         "volumeMounts": volume_mounts,
     }
+    here = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host.name]}]}
     user = {"runAsNonRoot": True, "runAsUser": record.user, "runAsGroup": record.user}
     group = {"fsGroup": _CACHE_GROUP, "fsGroupChangePolicy": "OnRootMismatch"} if settings.cache.startswith("pvc:") else {}
     return {
@@ -71,13 +77,10 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
             "namespace": host.cluster.namespace,
             "labels": {MOUNT_LABEL: mount_id},
             "annotations": {key: value for key, value in annotations.items() if value or key == MOUNT_PATH},
-            # `kubectl drain` refuses pods without a controller.
-            "ownerReferences": [
-                {"apiVersion": "v1", "kind": "Node", "name": host.name, "uid": host.metadata["uid"], "controller": True}
-            ],
         },
         "spec": {
-            "nodeName": host.name,
+            # With nodeName, the kubelet of a full node would reject the pod. The scheduler gives it the next free slot.
+            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [here]}}},
             "hostPID": True,  # the mount reads its callers' groups in /proc, and releases those that are being killed
             "restartPolicy": "OnFailure",  # the kubelet restarts it while the driver is away
             "priorityClassName": host.settings.priority_class_name,
@@ -118,8 +121,7 @@ def _variables(secret: Secret) -> dict[str, str]:
 
 
 def _resources(settings: MountSettings) -> Json:
-    """A request is 0 unless it is given. It would otherwise equal the limit, and on a full node the kubelet would evict
-    applications to make room for it."""
+    """A request is 0 unless it is given. It would otherwise equal the limit, and the pod would not fit on a full node."""
     limits = {"cpu": settings.mount_cpu_limit, "memory": settings.mount_memory_limit}
     return {
         "requests": {"cpu": settings.mount_cpu_request or "0", "memory": settings.mount_memory_request or "0"},
@@ -164,20 +166,32 @@ def needs_replacement(pod: Json) -> bool:
     )
 
 
+def unschedulable(pod: Json) -> str:
+    """Why the scheduler cannot put the pod on its node; empty if it has not failed to."""
+    conditions = pod.get("status", {}).get("conditions", ())
+    return next((one.get("message", "no reason given") for one in conditions if one.get("reason") == "Unschedulable"), "")
+
+
 def trouble(pod: Json) -> str:
-    """Why the pod does not run, and what to do; empty if its status shows no failure."""
+    """Why the pod does not run or has restarted, and what to do; empty if its status shows no failure."""
+    if why := unschedulable(pod):
+        return f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}"
     container, where = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
     state = container.get("state", {})
-    if state.get("waiting", {}).get("reason") == "CrashLoopBackOff":
+    if "running" in state or state.get("waiting", {}).get("reason") == "CrashLoopBackOff":
         state = container.get("lastState", {})
-    found = state.get("waiting") or state.get("terminated") or pod.get("status", {})
+    found = state.get("waiting") or state.get("terminated") or {}
+    found = pod["status"] if pod.get("status", {}).get("reason") else found
     reason = found.get("reason", "")
-    if reason in ("", "ContainerCreating", "Completed"):
+    if reason in ("", "ContainerCreating", "PodInitializing", "Completed"):
         return ""
-    last_line = "" if reason == "OOMKilled" else found.get("message", "").strip().rpartition("\n")[2][:300]
+    if reason == "OOMKilled":
+        return OUT_OF_MEMORY
+    last_line = found.get("message", "").strip().rpartition("\n")[2][:300]
     remedy = _REMEDIES.get(reason, f"see kubectl describe pod {where}")
     return f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}"
 
 
 def _container(pod: Json) -> Json:
-    return dict(next(iter(pod.get("status", {}).get("containerStatuses", ())), {}))
+    """Its status. A webhook may have added other containers."""
+    return next((one for one in pod.get("status", {}).get("containerStatuses", ()) if one["name"] == _CONTAINER), {})

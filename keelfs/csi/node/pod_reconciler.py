@@ -1,5 +1,8 @@
 """Decides when a mount needs a new pod. A new pod takes over from the old one, so one step serves for the first start, a crash,
-an eviction, an upgrade and a rollback."""
+an eviction, an upgrade and a rollback.
+
+A mount pod never preempts another pod. On a full node it gets the slot of the node's placeholder pod, or it waits.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.csi.node import mount_pod
+from keelfs.csi.node.control_groups import PodGroup
 from keelfs.fuseclient.takeover.status import State
 
 if TYPE_CHECKING:
@@ -23,8 +27,9 @@ if TYPE_CHECKING:
 
 #: A container whose process is stuck in the kernel cannot restart, and its status does not show that.
 _RESTART_S: Final = 5.0
-_UNSEEN_S: Final = 10.0  # the kubelet learns of a new pod within this time
 _LOOK_MAX_S: Final = 10.0
+#: While the scheduler backs off from our pod, for up to 10 s, the placeholder's successor would get the free slot.
+_PLACEHOLDER_AGAIN_S: Final = 15.0
 _RETRY: Final = RetryPolicy(1.0, 30.0)  # between pods that never serve
 _UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod serves: each attempt makes programs wait
 
@@ -32,7 +37,7 @@ _log = get_logger(__name__)
 
 
 class PodReconciler:
-    """The pods of one mount. `trouble`: why the newest one does not run; empty if nothing is known. Methods raise ApiError."""
+    """The pods of one mount. `trouble`: the last failure since the newest pod has served. Methods raise ApiError."""
 
     def __init__(self, host: Host, record: Record, state: StateDir, save: Callable[[], None]) -> None:
         self.trouble = ""
@@ -42,8 +47,9 @@ class PodReconciler:
         self._save = save
         self._held_s = time.monotonic()  # when the newest pod last held the mount, or was created
         self._exists = True
-        self._failures = 0
-        self._look_s = self._created_s = 0.0
+        self._failures = self._oom_kills = 0
+        self._look_s = self._created_s = self._placeholder_s = 0.0
+        self._group: PodGroup | None = PodGroup(host.cgroup_root, record.pod_uid)  # None: the node has none that we know
 
     async def reconcile(self, wanted: Json, wanted_digest: str) -> None:
         """Take one step towards a pod like `wanted` that serves the mount. While one does, this makes no request."""
@@ -51,16 +57,19 @@ class PodReconciler:
         holder = status.holder if self._state.has_holder() else ""
         holds = bool(holder) and holder == record.pod
         if holds:
-            self._held_s, self.trouble = time.monotonic(), ""
+            self._held_s = time.monotonic()
             if status.state is State.SERVING:
-                self._failures = 0
+                self._failures, self.trouble = 0, ""
                 await self._delete(record.earlier_pods)
+        self._tend_group(is_running=holds)
         stays = record.pod and self._exists and not self._state.is_leaving(record.pod)
         if wanted_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
             self._failures, self.trouble = 0, ""
         elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod)):
             return
-        await self._replace(wanted, wanted_digest, holder)
+        if await self._replace(wanted, wanted_digest, holder):
+            # The last holder stays even if it is dead. If the node has no slot for the new pod, the kubelet restarts that one.
+            await self._delete([name for name in record.earlier_pods if name != status.holder])
 
     async def end(self) -> None:
         """Delete all pods. The next `reconcile` creates one."""
@@ -70,25 +79,43 @@ class PodReconciler:
             self._save()
         await self._delete(self._record.earlier_pods)
 
+    def _tend_group(self, *, is_running: bool) -> None:
+        """Keep the pod's CPU weight, which systemd may reset. Notice a killed worker, which the pod's status does not show."""
+        if self._group is None:
+            return
+        if not self._group.raise_weight() and is_running:
+            _log.warning("cannot raise the CPU weight of a mount pod; set mountCpuRequest", pod=self._record.pod)
+            self._group = None
+            return
+        before, self._oom_kills = self._oom_kills, self._group.oom_kills()
+        if self._oom_kills > before:
+            self.trouble = mount_pod.OUT_OF_MEMORY
+
     async def _is_lost(self, *, has_held: bool) -> bool:
         waited_s = time.monotonic() - self._held_s
-        if has_held and waited_s > _RESTART_S:
-            return True
+        is_stuck = has_held and waited_s > _RESTART_S
         if time.monotonic() < self._look_s or waited_s < 1:
-            return False
+            return is_stuck
         self._look_s = time.monotonic() + min(_LOOK_MAX_S, max(1.0, waited_s / 10))
-        wanted = (self._record.pod, self._host.cluster.namespace)
-        for pod in await self._host.cluster.pods(0.5):
-            if (pod["metadata"]["name"], pod["metadata"]["namespace"]) == wanted:
-                self.trouble = mount_pod.trouble(pod) or self.trouble
-                return mount_pod.needs_replacement(pod)
-        return has_held or waited_s > _UNSEEN_S
+        pod = await self._host.cluster.mount_pod(self._record.pod)
+        if pod is None:
+            return True
+        if not (mount_pod.unschedulable(pod) and await self._free_a_slot()):
+            self.trouble = mount_pod.trouble(pod) or self.trouble
+        return is_stuck or mount_pod.needs_replacement(pod)
 
-    async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> None:
+    async def _free_a_slot(self) -> bool:
+        if time.monotonic() < self._placeholder_s:
+            return False
+        self._placeholder_s = time.monotonic() + _PLACEHOLDER_AGAIN_S
+        return await self._host.cluster.delete_placeholder()
+
+    async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> bool:
+        """Returns whether there is a new pod."""
         record, now_s = self._record, time.monotonic()
         retry = _UPGRADE_RETRY if holder and not self._state.is_leaving(holder) else _RETRY
         if self._failures and now_s < self._created_s + retry.delay_s(self._failures):
-            return
+            return False
         self._failures, self._created_s = self._failures + 1, now_s
         if self._exists:  # otherwise the last request may have taken effect after all, so keep its name
             record.earlier_pods += [record.pod] if record.pod else []
@@ -96,13 +123,17 @@ class PodReconciler:
         record.pod_digest, self._exists = wanted_digest, False
         self._save()
         try:
-            await self._host.cluster.create_pod({**wanted, "metadata": {**wanted["metadata"], "name": record.pod}})
+            record.pod_uid = await self._host.cluster.create_pod(
+                {**wanted, "metadata": wanted["metadata"] | {"name": record.pod}}
+            )
         except ClientError as error:
             self.trouble = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
-            return
+            return False
         _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.trouble)
-        self._exists, self._held_s = True, time.monotonic()
-        await self._delete([name for name in record.earlier_pods if name != holder])
+        self._exists, self._held_s, self._look_s, self._placeholder_s = True, time.monotonic(), 0.0, 0.0
+        self._group, self._oom_kills = PodGroup(self._host.cgroup_root, record.pod_uid), 0
+        self._save()
+        return True
 
     async def _delete(self, names: list[str]) -> None:
         for name in list(names):

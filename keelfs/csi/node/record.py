@@ -47,6 +47,7 @@ class Record(BaseModel):
     volumes: dict[str, Staged] = {}  # by volume ID. Without any, the mount ends
     served: bool = False  # it has answered, so it may hold data
     pod: str = ""  # the mount pod that should serve it
+    pod_uid: str = ""
     pod_digest: str = ""
     earlier_pods: list[str] = []  # not deleted yet
 

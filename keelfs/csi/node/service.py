@@ -190,6 +190,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         staged = mount.record.volumes[request.volume_id] if mount else None
         if mount is None or staged is None or not staged.ready or staged.staging_path != request.staging_target_path:
             raise CsiError(StatusCode.FAILED_PRECONDITION, "the volume is not staged at staging_target_path; stage it first")
+        if "volume" in request.volume_context:  # the kubelet stages only the first of two volumes with one handle
+            _require_same_directory(mount.record, staged, VolumeAttributes.parse(request.volume_context))
         if mounted_at(path) and (path not in staged.targets or staged.targets[path].read_only != target.read_only):
             raise CsiError(StatusCode.ALREADY_EXISTS, f"{path} holds another volume, or this one with other options")
         if staged.mode in READ_ONLY_MODES and not target.read_only:
@@ -273,6 +275,13 @@ def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged)
     if place(record, staged) != place(wanted, asked):
         why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
         raise CsiError(StatusCode.ALREADY_EXISTS, why)
+
+
+def _require_same_directory(record: Record, staged: Staged, asked: VolumeAttributes) -> None:
+    """The message does not name the other directory, which may be another tenant's."""
+    if (record.volume, f"{record.path}/{staged.path}".strip("/")) != (asked.volume, asked.path):
+        why = "this node has mounted another directory under the same volumeHandle; give each PersistentVolume its own handle"
+        raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
 async def _give_to_group(mount: Mount, staged: Staged, group: int) -> None:

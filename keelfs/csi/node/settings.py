@@ -32,7 +32,7 @@ class NodeSettings(_Layer):
     rules: tuple[Rule, ...] = ()
     cache_dirs: tuple[str, ...] = ()  # which `cache: hostPath:...` may name
     image_pull_secrets: tuple[str, ...] = ()
-    priority_class_name: str = "system-node-critical"
+    priority_class_name: str = "keelfs-mount"
 
     @classmethod
     def parse(cls, text: bytes, labels: Mapping[str, str]) -> Self:

@@ -122,7 +122,7 @@ def _not_pulled(case: Case, pod: Pod) -> object:
 
 def _out_of_memory(case: Case, pod: Pod) -> object:
     """The CSI node plugin replaces such a mount pod, and then only its event tells."""
-    told = (one for one in case.events if one.reason == "MountPodOutOfMemory" or "OOMKilled" in one.message)
+    told = (one for one in case.events if "OOMKilled" in one.message)
     ends = (one for each in (pod, *case.mounts) for one in each.containers if one.ended == "OOMKilled")
     return next((one.message for one in told if _is_recent(case, one.last_s)), "") or any(
         _is_recent(case, one.ended_s) for one in ends
@@ -131,7 +131,7 @@ def _out_of_memory(case: Case, pod: Pod) -> object:
 
 def _lacks_memory(case: Case, pod: Pod) -> object:
     is_looping = any(one.waiting == "CrashLoopBackOff" and one.ended == "OOMKilled" for one in pod.containers)
-    is_blocked = case.is_starting and (case.messages or _event("MountPodOutOfMemory")(case))
+    is_blocked = case.is_starting and (case.messages or _event("MountRestarted")(case))
     return (is_looping or is_blocked) and _out_of_memory(case, pod)
 
 

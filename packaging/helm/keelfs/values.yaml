@@ -93,10 +93,17 @@ node:
   kubeletPort: 10250  # 0: read pods from the API server
   secrets: []  # more node-stage Secrets, as NAME or NAMESPACE/NAME, that the nodes and the webhook may read
   admissionPolicy: true  # confines each node to its own mount pods
-  priorityClassName: system-node-critical  # also of the mount pods
-  resources:
-    requests: {cpu: 10m, memory: 128Mi}
+  priorityClassName: system-node-critical
+  resources:  # on a full node, a larger request than before preempts an application
+    requests: {cpu: 5m, memory: 104Mi}
   tolerations: [{operator: Exists}]
+
+# An idle pod on each node. It reserves a slot and resources for mount pods.
+placeholder:
+  enabled: true
+  image: registry.k8s.io/pause:3.10
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
 
 # Mount pods. A change of their image, resources or cache reaches running mounts.
 mount:
@@ -104,6 +111,7 @@ mount:
     cache: emptyDir
     cacheSize: 2Gi
     mountMemoryLimit: 2Gi
+  priorityClassName: keelfs-mount  # the chart creates this one. It never preempts
   mountOptions: []
   rules: []  # each with nodeLabels, and the parameters and mountOptions for such nodes
   cacheDirs: [/var/cache/keelfs]  # which `cache: hostPath:...` may name

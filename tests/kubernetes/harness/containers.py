@@ -25,7 +25,8 @@ KEELFS: Final = f"localhost/keelfs:{__version__}"
 KEELFS_NEXT: Final = "localhost/keelfs:next"
 #: Debian, python3 and _TOOLS. It runs as root, and sleeps until SIGTERM.
 WORKLOAD: Final = "localhost/workload:1"
-PAUSE: Final = "localhost/pause:1"
+_VALUES: Final = yaml.safe_load((CHART / "values.yaml").read_text())
+PAUSE: Final[str] = _VALUES["placeholder"]["image"]  # also of the sandboxes
 
 USER: Final = 65532  # of the KeelFS image
 BUILD: Final = ("env", "BASE=mmdebstrap", ROOT / "packaging/build-image")
@@ -69,7 +70,7 @@ def build(archive: Path) -> None:
         _copy_tools(tools)
         sidecars = {
             sidecar["image"]: _derive(f"FROM {keelfs}\n{_STAND_IN.replace('ROLE', role)}", ROOT / _STAND_INS)
-            for role, sidecar in yaml.safe_load((CHART / "values.yaml").read_text())["sidecars"].items()
+            for role, sidecar in _VALUES["sidecars"].items()
         }
         images = sidecars | {
             KEELFS: _derive(f"FROM {keelfs}\nENV {_CACHE_FREE}", tools),

@@ -12,12 +12,14 @@ import typer
 from keelfs.base.log import configure_logs
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
+from keelfs.csi.node import control_groups
 from keelfs.objects.key_source import forbid_core_dumps
 
 
 def node(
     name: Annotated[str, typer.Option("--node", help="Name of this node in Kubernetes.")],
     settings_file: Annotated[Path, typer.Option("--settings", help="JSON file with the node settings.")],
+    pod_uid: Annotated[str, typer.Option(help="UID of this pod, whose CPU weight is then raised.")] = "",
     kubelet_dir: Annotated[Path, typer.Option(help="The kubelet's root directory.")] = Path("/var/lib/kubelet"),
     kubelet_host: Annotated[str, typer.Option(help="Address of the kubelet. Default: ask the API server for pods.")] = "",
     kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
@@ -28,6 +30,9 @@ def node(
     ] = None,
 ) -> None:
     """Serve the CSI node service, and run a mount pod for each mount of this node."""
+    own_group = control_groups.PodGroup(control_groups.ROOT, pod_uid)
+    own_group.raise_weight()  # on a busy node, the imports would take minutes without it
+
     from keelfs.csi.api import Api
     from keelfs.csi.node.cluster import Cluster
     from keelfs.csi.node.daemon import running
@@ -45,7 +50,7 @@ def node(
             client = Api.connect("node")
             stack.push_async_callback(client.close)
             cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
-            host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster)
+            host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster, own_group=own_group)
             await stack.enter_async_context(running(host, topology_keys or ()))
             if ready_file is not None:
                 ready_file.touch()

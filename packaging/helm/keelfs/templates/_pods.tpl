@@ -6,7 +6,7 @@ hold only what is their own, and "keelfs.workload" adds the rest.
 {{/* Takes (list . "COMPONENT"). Gives its options as JSON, with the CA bundle, the proxy and Azure's label spelled out. */}}
 {{- define "keelfs.options" -}}
 {{- $values := (first .).Values }}
-{{- $part := get (dict "setup" "meta" "spare" "node") (last .) | default (last .) }}
+{{- $part := get (dict "setup" "meta") (last .) | default (last .) }}
 {{- $own := get $values $part | default dict }}
 {{- $all := $values.pods | default dict }}
 {{- if has $part (list "node" "mount") }}{{/* They must run wherever applications run. */}}

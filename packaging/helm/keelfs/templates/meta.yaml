@@ -14,6 +14,7 @@ metadata:
   labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
 description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
 value: 1000000000  # the highest below the system's classes
+preemptionPolicy: Never  # or an upgrade could end applications
 {{- end }}
 ---
 # Any pod that is ready.

@@ -41,7 +41,7 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: {{ toJson $names }}, verbs: [get]}
   {{- if eq $namespace $.Release.Namespace }}
-  - {apiGroups: [""], resources: [pods], verbs: [create, delete, list]}  # list: only while the kubelet does not answer
+  - {apiGroups: [""], resources: [pods], verbs: [create, delete, get, list]}  # list: only while the kubelet does not answer
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -69,29 +69,44 @@ spec:
   matchConditions:
     - name: node-plugin
       expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:keelfs-node'
+  # The policy sees a pod after service accounts and webhooks have changed it. So it forbids only what gives access.
   variables:
     - {name: deletes, expression: "request.operation == 'DELETE'"}
-    - {name: pod, expression: "request.operation == 'DELETE' ? oldObject : object"}
+    - {name: pod, expression: "dyn(request.operation == 'DELETE' ? oldObject : object)"}
+    - {name: spec, expression: variables.pod.spec}
+    - {name: node, expression: "request.userInfo.extra['authentication.kubernetes.io/node-name']"}
+    - name: terms
+      expression: variables.spec.?affinity.?nodeAffinity.?requiredDuringSchedulingIgnoredDuringExecution.?nodeSelectorTerms.orValue([])
+    - {name: containers, expression: "variables.spec.containers + variables.spec.?initContainers.orValue([])"}
+    - {name: volumes, expression: "variables.spec.?volumes.orValue([])"}
+    - {name: secrets, expression: {{ concat (get $secrets .Release.Namespace) .Values.image.pullSecrets | toJson | quote }}}
+    # The API server notes which fields the caller has written, before it adds others.
+    - {name: written, expression: "variables.pod.metadata.?managedFields.orValue([]).map(one, one.fieldsV1[?'f:spec'].orValue({}))"}
   validations:
     - message: the CSI node plugin may create and delete only mount pods of its own node
       expression: >-
-        [variables.pod.spec.?nodeName.orValue('')] == request.userInfo.extra['authentication.kubernetes.io/node-name']
-        && variables.pod.metadata.name.startsWith('keelfs-mount-')
-    - message: a mount pod cannot have the labels that Services select
+        (has(variables.spec.nodeName) ? [variables.spec.nodeName] == variables.node : size(variables.terms) > 0
+        && variables.terms.all(term, term.?matchFields.orValue([]).exists(one, one.operator == 'In' && one.values == variables.node)))
+        && (variables.pod.metadata.name.startsWith('keelfs-mount-')
+        || variables.deletes && variables.pod.metadata.name.startsWith('keelfs-placeholder-'))
+    - message: a mount pod cannot have the label app.kubernetes.io/name=keelfs, which Services select
+      expression: variables.deletes || variables.pod.metadata.?labels[?'app.kubernetes.io/name'].orValue('') != 'keelfs'
+    - message: a mount pod has the service account keelfs-mount, and claims no devices
+      expression: variables.deletes || (variables.spec.serviceAccountName == 'keelfs-mount' && !has(variables.spec.resourceClaims))
+    - message: a mount pod can use only the Secrets in the chart's values node.secrets and image.pullSecrets; list the one that it needs
       expression: >-
-        variables.deletes || object.metadata.?labels.orValue({}).all(key, !key.startsWith('app.kubernetes.io/'))
-    - message: a mount pod has one container, and the service account keelfs-mount
+        variables.deletes || (variables.containers.all(one,
+        one.?envFrom.orValue([]).all(from, !has(from.secretRef) || from.secretRef.name in variables.secrets)
+        && one.?env.orValue([]).all(variable, !variable.?valueFrom.?secretKeyRef.hasValue() || variable.valueFrom.secretKeyRef.name in variables.secrets))
+        && variables.volumes.all(one, (!has(one.secret) || one.secret.secretName in variables.secrets)
+        && one.?projected.?sources.orValue([]).all(from, !has(from.secret) || from.secret.name in variables.secrets)
+        && !one.?csi.?nodePublishSecretRef.hasValue())
+        && variables.spec.?imagePullSecrets.orValue([]).all(one, one.name in variables.secrets || size(variables.written) > 0
+        && variables.written.all(fields, !(('k:{"name":"' + one.name + '"}') in fields[?'f:imagePullSecrets'].orValue({})))))
+    - message: a mount pod can use no storage but the node's, and the claims in the chart's value mount.cacheClaims
       expression: >-
-        variables.deletes || (object.spec.serviceAccountName == 'keelfs-mount' && size(object.spec.containers) == 1
-        && !has(object.spec.initContainers) && !has(object.spec.resourceClaims))
-    - message: a mount pod cannot refer to Secrets or ConfigMaps, except the chart's image.pullSecrets
-      expression: >-
-        variables.deletes || (
-        object.spec.containers.all(one, !has(one.envFrom) && one.?env.orValue([]).all(variable, !has(variable.valueFrom)))
-        && object.spec.?imagePullSecrets.orValue([]).all(one, one.name in {{ toJson .Values.image.pullSecrets }}))
-    - message: a mount pod has only hostPath and emptyDir volumes, and the claims in the chart's mount.cacheClaims
-      expression: >-
-        variables.deletes || object.spec.?volumes.orValue([]).all(one, has(one.hostPath) || has(one.emptyDir)
+        variables.deletes || variables.volumes.all(one, has(one.hostPath) || has(one.emptyDir) || has(one.configMap) || has(one.secret)
+        || has(one.projected) || has(one.downwardAPI) || has(one.csi) || has(one.image)
         || one.?persistentVolumeClaim.?claimName.orValue('') in {{ toJson .Values.mount.cacheClaims }})
 ---
 apiVersion: admissionregistration.k8s.io/v1

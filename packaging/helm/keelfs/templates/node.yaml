@@ -1,7 +1,7 @@
 {{- $settings := pick .Values.mount "mountOptions" "rules" "cacheDirs" }}
 {{- $_ := set $settings "parameters" (merge (dict) .Values.mount.parameters (dict "mountImage" (include "keelfs.image" .))) }}
 {{- $_ = set $settings "imagePullSecrets" .Values.image.pullSecrets }}
-{{- $_ = set $settings "priorityClassName" .Values.node.priorityClassName -}}
+{{- $_ = set $settings "priorityClassName" .Values.mount.priorityClassName -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -33,6 +33,7 @@ spec:
             - csi
             - node
             - --node=$(NODE)
+            - --pod-uid=$(POD_UID)
             - --settings=/etc/keelfs-node/settings.json
             - --kubelet-dir={{ .Values.node.kubeletDir }}
             - --ready-file=/dev/shm/ready
@@ -45,6 +46,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
           startupProbe:  # until the driver has the spare descriptors, a mount dies with its pod
             {exec: {command: [sh, -c, test -e /dev/shm/ready]}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 300}

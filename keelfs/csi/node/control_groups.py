@@ -1,0 +1,61 @@
+"""The control groups that the kubelet has made for a pod, in cgroup v1 or v2, with the cgroupfs or the systemd driver.
+
+Kubernetes derives a pod's CPU weight from its request, and refuses or evicts pods when the requests exceed the node. A mount
+needs a high weight on exactly those nodes. So it requests nothing, and the node plugin sets the weight.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+#: As the node's first process sees it. The node plugin is privileged, and shares the node's process numbers.
+ROOT: Final = Path("/proc/1/root/sys/fs/cgroup")
+
+#: The values that the kubelet writes for a request of four cores, in v2 and v1.
+_WEIGHTS: Final = {"cpu.weight": 157, "cpu.shares": 4096}
+#: Guaranteed pods are directly below kubepods, the others below their class. The kubelet's --cgroup-root adds a level.
+_PARENTS: Final = (
+    "*kubepods*/*burstable*",
+    "*kubepods*",
+    "*kubepods*/*besteffort*",
+    "*/*kubepods*/*burstable*",
+    "*/*kubepods*",
+)
+_OOM_KILLS: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
+
+
+class PodGroup:
+    """A group that does not exist yet, or no longer, is no error."""
+
+    def __init__(self, root: Path, uid: str) -> None:
+        self._cpu_root, self._memory_root = (root / name if os.path.isdir(root / name) else root for name in ("cpu", "memory"))
+        self._name = f"*pod{re.sub('[^0-9a-f]', '?', uid)}*" if uid else ""  # systemd writes _ for -
+        self._path: Path | None = None  # below the roots
+
+    def raise_weight(self) -> bool:
+        """Give the pod the CPU weight of four cores, unless it has more. Returns whether it has that weight now."""
+        if self._path is None and self._name:
+            found = (path for parent in _PARENTS for path in self._cpu_root.glob(f"{parent}/{self._name}"))
+            with contextlib.suppress(OSError, StopIteration):
+                self._path = next(found).relative_to(self._cpu_root)
+        for name, weight in _WEIGHTS.items() if self._path else ():
+            with contextlib.suppress(OSError), open(f"{self._cpu_root}/{self._path}/{name}", "r+b", buffering=0) as file:
+                if int(file.read()) < weight:
+                    file.seek(0)
+                    file.write(b"%d" % weight)
+                return True
+        return False
+
+    def oom_kills(self) -> int:
+        """How many of its processes the kernel has killed for lack of memory. In v1, those of ended containers are missing."""
+        if self._path is None:
+            return 0
+        count, group = 0, self._memory_root / self._path
+        with contextlib.suppress(OSError):
+            for path in [*group.glob("memory.events")] or group.glob("*/memory.oom_control"):
+                count += sum(map(int, _OOM_KILLS.findall(path.read_text())))
+        return count

@@ -1,0 +1,140 @@
+"""Mount pods on nodes that are full, busy or short of memory. tests/kubernetes/test_busy_nodes.py has the real ones."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Final, cast
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.csi.api import Json
+from keelfs.csi.node import mount_pod, pod_reconciler
+from keelfs.csi.node.cluster import Cluster
+from keelfs.csi.node.control_groups import PodGroup
+from keelfs.csi.node.host import Host
+from keelfs.csi.node.record import Record
+from keelfs.csi.node.state_dir import StateDir
+from keelfs.fuseclient.takeover.status import State, Status
+
+UID: Final = "0a1b2c3d-0000-4000-8000-123456789abc"
+_SLICE: Final = f"pod{UID.replace('-', '_')}.slice"
+_FULL: Final = {"reason": "Unschedulable", "message": "0/2 nodes are available: 1 Too many pods. preemption: not eligible"}
+
+
+def put(path: Path, text: str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+class FullNode:
+    """One mount on a node whose only free slot is the placeholder's."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s, self.slots, self.has_placeholder, self.asked = 1000.0, 0, True, 0
+        self.pods: dict[str, Json] = {}
+        self.record = Record(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[])
+        self.state = Mock(StateDir, path=root / "id/state", **{"is_leaving.return_value": False})
+        self.hold("", State.STARTING, is_alive=False)
+        monkeypatch.setattr(pod_reconciler, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        host = Host("node1", root, root, root, cast("Cluster", self), cgroup_root=root)
+        self.reconciler = pod_reconciler.PodReconciler(host, self.record, self.state, Mock())
+
+    def hold(self, pod: str, state: State, *, is_alive: bool = True) -> None:
+        self.state.status.return_value, self.state.has_holder.return_value = Status(state, holder=pod), is_alive
+
+    async def run(self, seconds: int) -> None:
+        for _ in range(seconds):
+            await self.reconciler.reconcile({"metadata": {"namespace": "keelfs"}}, "digest")
+            self.now_s += 1
+
+    async def start(self) -> str:
+        await self.run(3)
+        self.hold(self.record.pod, State.SERVING)
+        await self.run(1)
+        return self.record.pod
+
+    async def create_pod(self, pod: Json) -> str:
+        self.pods[pod["metadata"]["name"]] = pod | {"status": {"conditions": [_FULL]}}
+        return UID
+
+    async def mount_pod(self, name: str) -> Json | None:
+        if self.slots and self.pods[name]["status"]:
+            self.slots, self.pods[name]["status"] = self.slots - 1, {}
+        return self.pods.get(name)
+
+    async def delete_pod(self, name: str) -> None:
+        del self.pods[name]
+
+    async def delete_placeholder(self) -> bool:
+        had, self.has_placeholder = self.has_placeholder, False
+        self.slots, self.asked = self.slots + had, self.asked + 1
+        return had
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FullNode:
+    return FullNode(tmp_path, monkeypatch)
+
+
+async def test_a_mount_pod_gets_the_slot_of_the_placeholder(node: FullNode) -> None:
+    await node.run(30)
+    assert (node.asked, node.reconciler.trouble, [pod["status"] for pod in node.pods.values()]) == (1, "", [{}])
+
+
+async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_and_says_why(node: FullNode) -> None:
+    node.has_placeholder = False
+    await node.run(2)
+    waiting = list(node.pods)
+    await node.run(40)
+    assert "does not fit on its node (0/2 nodes are available: 1 Too many pods); delete a pod" in node.reconciler.trouble
+    assert (list(node.pods), node.asked) == (waiting, 3)
+
+
+async def test_a_crashed_pod_keeps_its_slot_until_its_successor_serves(node: FullNode) -> None:
+    first = await node.start()
+    node.hold(first, State.SERVING, is_alive=False)
+    await node.run(60)
+    assert list(node.pods) == [first, node.record.pod]
+    node.slots = 1
+    assert [await node.start()] == list(node.pods) != [first]
+
+
+async def test_a_worker_that_the_kernel_kills_is_reported_until_the_mount_serves(node: FullNode, tmp_path: Path) -> None:
+    weight = put(tmp_path / f"kubepods/burstable/pod{UID}/cpu.weight", "1\n")
+    pod = await node.start()
+    assert weight.read_text() == "157"
+    node.hold(pod, State.STARTING)
+    put(weight.with_name("memory.events"), "oom 1\noom_kill 1\n")
+    await node.run(5)
+    assert node.reconciler.trouble == mount_pod.OUT_OF_MEMORY
+    assert await node.start() == pod
+    assert not node.reconciler.trouble
+
+
+def test_a_container_that_runs_again_still_shows_why_it_was_killed() -> None:
+    ours = {"name": "mount", "state": {"running": {}}, "lastState": {"terminated": {"reason": "OOMKilled"}}}
+    injected = {"name": "istio-proxy", "state": {"terminated": {"reason": "Error"}}}
+    pod = {"metadata": {"name": "a", "namespace": "keelfs"}, "status": {"containerStatuses": [injected, ours]}}
+    assert (mount_pod.trouble(pod), mount_pod.needs_replacement(pod)) == (mount_pod.OUT_OF_MEMORY, False)
+
+
+@pytest.mark.parametrize(
+    ("file", "before", "after"),
+    [
+        (f"cpu/kubepods/burstable/pod{UID}/cpu.shares", "2", "4096"),
+        (f"cpu/kubepods/pod{UID}/cpu.shares", "8192", "8192"),
+        (f"kubepods.slice/kubepods-burstable.slice/kubepods-burstable-{_SLICE}/cpu.weight", "1", "157"),
+        (f"kubepods.slice/kubepods-besteffort.slice/kubepods-besteffort-{_SLICE}/cpu.weight", "1", "157"),
+        (f"kubelet.slice/kubelet-kubepods.slice/kubelet-kubepods-burstable.slice/k-{_SLICE}/cpu.weight", "1", "157"),
+    ],
+)
+def test_the_weight_is_raised_in_each_layout_of_control_groups(tmp_path: Path, file: str, before: str, after: str) -> None:
+    path = put(tmp_path / file, before)
+    assert not PodGroup(tmp_path, UID.replace("a", "b")).raise_weight()
+    assert not PodGroup(tmp_path, "").raise_weight()
+    assert path.read_text() == before
+    assert PodGroup(tmp_path, UID).raise_weight()
+    assert path.read_text() == after
