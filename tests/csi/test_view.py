@@ -74,6 +74,12 @@ def resize_failed(*conditions):
     return [own, event(own, "VolumeResizeFailed", "csi has no grant", NOW)]
 
 
+def reported(reason):
+    own = bound("data")[0]
+    own["status"]["conditions"] = [{"type": "keelfs.io/Problem", "status": "True", "reason": reason}]
+    return own
+
+
 def limit(path="claims/team/data", mark=HANDLE, *, is_reached=True):
     return records.Limit("main", path, mark, "bytes", is_reached)
 
@@ -138,6 +144,7 @@ CASES = {
     "upgrade": told("MountUpgradeFailed"),
     "expiring": told("CertificateExpiring"),
     "lost": [claim("data", phase="Lost")],
+    "missing": [reported("VolumeMissing")],
     "in-use": [changed(bound("data")[0], deletionTimestamp=NOW)],
     "no-class": unbound(storage_class="keelsf"),
     "not-bound": [*unbound(), STATIC],
@@ -171,7 +178,7 @@ HEALTHY = {
     "a queue for GPUs": [pod("app", "data", node="", status=unscheduled("Insufficient nvidia.com/gpu"))],
     "a claim that waits for that queue": [*unbound(), storage_class() | {"volumeBindingMode": "WaitForFirstConsumer"}],
     "a resize that worked later": resize_failed(),
-    "a condition of version 0.2": resize_failed("keelfs.io/Problem"),
+    "a condition that the servers no longer confirm": [reported("VolumeNearlyFull")],
     "a new sidecar": [changed(NO_SIDECAR_YET, creationTimestamp=NOW), NO_TOKEN],
     "a mount pod that is being scheduled": [waiting_mount_pod("m", creationTimestamp=NOW)],
     "a pod that has ended": [*CASES["crash"], pod("app", "data", status={"phase": "Failed"})],

@@ -8,7 +8,7 @@ from __future__ import annotations
 import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME
+from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME, PROBLEM
 from keelfs.csi.sidecar import layout
 
 if TYPE_CHECKING:
@@ -138,6 +138,7 @@ class Claim(NamedTuple):
     deleted_s: float
     has_node: bool  # the scheduler has chosen one for its first pod
     is_resizing: bool
+    is_missing: bool  # the controller's last check did not find its directory
 
     @classmethod
     def of(cls, claim: Json) -> Claim:
@@ -155,6 +156,7 @@ class Claim(NamedTuple):
             deleted_s=_time_s(metadata.get("deletionTimestamp")),
             has_node="volume.kubernetes.io/selected-node" in (metadata.get("annotations") or {}),
             is_resizing=any(_condition(claim, kind).get("status") == "True" for kind in ("Resizing", "ControllerResizeError")),
+            is_missing=_condition(claim, PROBLEM).get("reason") == "VolumeMissing",
         )
 
     @property

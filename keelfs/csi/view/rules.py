@@ -351,6 +351,13 @@ RULES: Final = (
         _of_claim(lambda _, claim: claim.phase == "Lost"),
     ),
     Rule(
+        "missing",
+        "down",
+        "The claim's directory was moved or removed, or has lost its quota",
+        "Restore it. `kubectl -n {namespace} describe pvc {name}` gives its path.",
+        _of_claim(lambda _, claim: claim.is_missing),
+    ),
+    Rule(
         "no-class",
         "down",
         "The claim's StorageClass does not exist",
