@@ -115,6 +115,7 @@ HAS_VOLUMES = WAITING | {"conditions": [{"type": "PodReadyToStartContainers", "s
 NO_SIDECAR_YET = with_sidecar(state={"waiting": {"reason": "PodInitializing"}})
 STATIC = bound("data")[0] | {"status": {"phase": "Pending"}}
 LIMITS = {"full": [limit(None)], "outer-full": [limit("claims", "")], "nearly-full": [limit(None, is_reached=False)]}
+QUEUED = "rpc error: code = Aborted desc = 48 similar operations are in progress; wait for the next attempt"
 NO_TOKEN = event(pod("app"), "FailedMount", 'MountVolume.SetUp failed for volume "x" : secret "keelfs-token-data" not found')
 CASES = {
     "node-down": node("n0", ready=False),
@@ -148,6 +149,7 @@ CASES = {
     "in-use": [changed(bound("data")[0], deletionTimestamp=NOW)],
     "no-class": unbound(storage_class="keelsf"),
     "not-bound": [*unbound(), STATIC],
+    "slow": unbound(QUEUED),
     "not-provisioned": unbound("something new"),
     "not-expanded": resize_failed("Resizing"),
     "pending": unbound(),
@@ -163,6 +165,8 @@ MISTAKEN = {
     "a successor without room": ("upgrade", [waiting_mount_pod("next", labels={"keelfs.io/mount": "m"})]),
     "a corrected Secret": ("grant", [*starting('secrets "x" not found'), failed_mount("csi has no grant", when=NOW)]),
     "a timeout after the cause": ("grant", [*starting("csi has no grant"), failed_mount("code = DeadlineExceeded", when=NOW)]),
+    "a refused repetition after the cause": ("grant", [*starting("csi has no grant"), failed_mount(QUEUED, when=NOW)]),
+    "a long clone": ("slow", unbound("rpc error: code = DeadlineExceeded desc = context deadline exceeded")),
     "a hanging mount": ("not-mounted", starting("the mount did not answer within 2 s")),
     "too many sessions": ("not-mounted", starting("Cannot attach to keel://m/main: too many sessions.")),
     "a class with this name": ("not-provisioned", unbound('with StorageClass "certificates": something new')),

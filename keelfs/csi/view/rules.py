@@ -21,7 +21,7 @@ _NOT_PULLED: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "
 _SCHEDULING_S: Final = 20.0  # the driver frees room for a new mount pod within this time
 _ERRORS: Final = ("FailedMount", "TokenFailed", "ProvisioningFailed", "VolumeMismatch")  # reasons of events that explain a wait
 #: These say only that something takes long.
-_VAGUE: Final = re.compile(r'DeadlineExceeded|the mount pod is starting|secret "keelfs-token-\S+ not found')
+_VAGUE: Final = re.compile(r'DeadlineExceeded|code = Aborted|the mount pod is starting|secret "keelfs-token-\S+ not found')
 _VOLUME: Final = re.compile(r'for volume "([^"]+)"')
 
 
@@ -374,6 +374,13 @@ RULES: Final = (
                 case.is_unbound and claim.volume and (next(iter(case.messages), "") or _is_overdue(case, claim.created_s))
             )
         ),
+    ),
+    Rule(
+        "slow",
+        "warn",
+        "The claim is still being provisioned",
+        "A large clone, or many claims of one namespace, take time. Otherwise, check the servers and the controller's log.",
+        lambda case: case.is_unbound and next(filter(_VAGUE.search, case.messages), ""),
     ),
     Rule(
         "not-provisioned",
