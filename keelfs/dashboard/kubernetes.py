@@ -45,8 +45,9 @@ class Known:
     def findings(self) -> list[Finding]:
         return self.survey.findings("") if self.survey else []
 
-    def claim(self, mark: str) -> Row[Any] | None:
-        return self.survey.claims_by_mark.get(mark) if self.survey and mark else None
+    def claim(self, about: pb.Directory | pb.Hint) -> Row[Any] | None:
+        """A copy of a claim in another KeelFS volume has the same mark."""
+        return self.survey.claims_by_mark.get((about.volume, about.persistent_volume)) if self.survey else None
 
     def sized_claim(self, volume: str, path: bytes) -> Row[Any] | None:
         """The claim whose size is this directory's quota. A static volume's size is no quota."""
@@ -62,7 +63,7 @@ class Known:
         """With claims in place of PersistentVolumes and mount pods, and without those that a finding repeats."""
         told = []
         for hint in given:
-            text, claim = hint.text, self.claim(hint.persistent_volume)
+            text, claim = hint.text, self.claim(hint)
             if claim and hint.cause == "quota-nearly-full" and not self.unread:
                 continue
             if claim:

@@ -234,12 +234,14 @@ def test_other_pages_name_claims_and_repeat_no_finding():
     )
     given = [
         *hints.about_mounts([hints.Finding(rule, 3, seen)], str),
-        *hints.about_hot([Directory(ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
+        *hints.about_hot([Directory(volume="main", ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
         hints.about_quota("main", Fullest(0.9, 0, 7), b"", "pv-team-more"),
+        hints.about_quota("copy", Fullest(0.9, 0, 8), b"", "pv-team-more"),
     ]
     assert [one.text for one in known.hints(given)] == [
         "The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s).",
         "The directory with inode 7 in claim team/more is changed by 3 mounts.",
+        "The PersistentVolume pv-team-more is 90% full.",
     ]
     assert Known().hints(given) == given
 

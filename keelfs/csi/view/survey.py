@@ -114,7 +114,7 @@ class Survey:
             rows.sort(key=lambda row: (row.rank, row.namespace, row.name))
         newest = sorted(self._shown_events, key=lambda row: -row.record.last_s)
         self.tables: Final = tables | {"events": newest}
-        self.claims_by_mark: Final = {row.volume.mark: row for row in claims.values() if row.volume}
+        self.claims_by_mark: Final = {(row.volume.volume, row.volume.mark): row for row in claims.values() if row.volume}
         self.claims_by_place: Final = {(row.volume.volume, row.volume.path): row for row in claims.values() if row.volume}
         self.mounts_by_name: Final = {row.name: row for row in mounts if row.claims}
 
