@@ -28,6 +28,7 @@ _PAGE_MAX: Final = 1_000_000
 #: A write fails before the last byte is used, so a limit counts as reached with less room than this, and than 1%.
 _ROOM_BYTES: Final = 64 << 20
 _MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*")  # how the leader begins a hint about one
+_PATIENCE_S: Final = 0.7  # of the other pages, which must not wait for a slow Kubernetes
 _LIMITS_S: Final = 3.0  # the page must also work while the servers are away
 
 
@@ -80,6 +81,7 @@ async def known(visit: Visit) -> Known:
     if visit.kubernetes is None or not visit.has([Role.OPERATOR]):
         return Known()
     try:
+        await visit.kubernetes.wake(_PATIENCE_S)
         return Known(*await _survey(visit, visit.kubernetes))
     except ClientError as error:
         return Known(None, {"Kubernetes": str(error)})
@@ -92,6 +94,7 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
     if not visit.has([Role.OPERATOR]):
         why = "this page shows the pods of all namespaces, so it needs the role operator"
         raise ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
+    await observer.wake()
     survey, unread = await _survey(visit, observer)
     filters = query.text("namespace"), query.text("search").lower(), query.text("problem")
     selected = {name: survey.select(name, *filters) for name in TABLES}
@@ -114,8 +117,7 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
 
 
 async def _survey(visit: Visit, observer: Observer) -> tuple[Survey, dict[str, str]]:
-    """With the sources that could not be read, and why. Raises ClientError if nothing is known."""
-    await observer.wake()
+    """With the sources that could not be read, and why."""
     unread = {"Kubernetes": observer.trouble} if observer.trouble else {}
     limits: list[pb.Limit] = []
     try:

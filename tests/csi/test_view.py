@@ -13,6 +13,7 @@ from keelfs.csi.node.mount_pod import OUT_OF_MEMORY
 from keelfs.csi.view import observer, records
 from keelfs.csi.view.rules import RECENT_S, RULES
 from keelfs.csi.view.survey import Records, Survey
+from keelfs.dashboard import kubernetes
 from keelfs.dashboard.kubernetes import Known, limit_of
 from keelfs.metaserver.activity.mount_reports import Moment, Sums
 from keelfs.metaserver.admin import hints
@@ -312,3 +313,19 @@ async def test_visitors_share_one_list_which_follows_changes_and_ends_when_they_
             await pods()
         await leave()
         await api.close()
+
+
+async def test_a_kubernetes_that_hangs_holds_up_no_other_page(monkeypatch):
+    async def pages(*_, **__):
+        yield await asyncio.Future()
+
+    monkeypatch.setattr(kubernetes, "_PATIENCE_S", 0)
+    before = asyncio.all_tasks()
+    visit = SimpleNamespace(kubernetes=observer.Observer(SimpleNamespace(pages=pages), "keelfs"), has=bool)
+    try:
+        async with asyncio.timeout(5):  # the page about Kubernetes waits for 10 s
+            assert await kubernetes.known(visit) == Known(None, {"Kubernetes": "the lists of Kubernetes are still loading"})
+    finally:
+        for task in (left := asyncio.all_tasks() - before):
+            task.cancel()
+        await asyncio.wait(left)

@@ -43,15 +43,16 @@ class Observer:
     def trouble(self) -> str:
         return next((one.trouble for one in self._followed.values() if one.trouble), "")
 
-    async def wake(self) -> None:
-        """Call this first in each visit. Raises ClientError until everything is listed."""
+    async def wake(self, patience_s: float = _LISTING_S) -> None:
+        """Call this first in each visit. Raises ClientError if not everything is listed within `patience_s`."""
+        now_s = asyncio.get_running_loop().time()
         self._visited_s = self._clock()
         if self._following is None or self._following.done():
             self._followed = self._everything()
             self._following = asyncio.create_task(self._follow())
-            self._listed_by_s = asyncio.get_running_loop().time() + _LISTING_S
+            self._listed_by_s = now_s + _LISTING_S
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._listed_by_s):
+            async with asyncio.timeout_at(min(self._listed_by_s, now_s + patience_s)):
                 for one in self._followed.values():
                     if not one.is_listed:
                         await one.changed.wait()
