@@ -511,6 +511,8 @@ class AdminClient:
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(late, None)
+        if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
+            return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
         number = trailers.get("keelfs-errno", "")
         value = int(number) if number.isdigit() else 0
         name = _errno.errorcode.get(value, "")

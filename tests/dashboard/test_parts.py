@@ -7,10 +7,13 @@ import errno
 import itertools
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
+import grpc
 import pytest
 import uvicorn
 from hypothesis import example, given
@@ -19,6 +22,7 @@ from uvicorn.server import ServerState
 
 from keelfs import web_server
 from keelfs.admin.node import cluster_view
+from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages
@@ -104,6 +108,18 @@ def test_a_mirror_that_is_behind_is_not_healthy():
     health = advice.health(view, changelog_pb2.MirrorStatusReply(mirrors=True, silent_ms=300_000))
     sentence = "The cluster works, but this mirror is 5 minutes behind its source."
     assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")
+
+
+def test_a_server_that_lacks_a_call_is_to_be_upgraded():
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(threads)
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        try:
+            with closing(AdminClient([address], insecure=True)) as client, pytest.raises(ClientError, match="upgrade the"):
+                client.timeline()
+        finally:
+            server.stop(None).wait()
 
 
 def line_of(name):
