@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 _ASPECT: Final = 2.4  # the treemap's width by its height, on a laptop
-_POWERS: Final = 7  # of 1000 or 1024, for values of 64 bits
 
 
 class Box(NamedTuple):
@@ -71,7 +70,9 @@ def chart(
     `unit`: 1024 for bytes, 1000 for counts. `ends_s`: the times at the left and the right edge.
     """
     highest = max((value for samples in series for _, value in samples), default=0)
-    scale = max(unit**power for power in range(_POWERS) if unit**power <= max(highest, 1))
+    scale = 1
+    while scale * unit <= highest:
+        scale *= unit
     top = next(step * scale for step in (2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, unit) if step * scale >= highest)
     lines: list[Line] = []
     for number, samples in enumerate(series):

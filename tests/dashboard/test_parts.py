@@ -57,6 +57,7 @@ def test_boxes_fill_the_map_in_proportion_and_do_not_overlap(weights):
 
 
 @example(2**50 - 1, 1024)  # a logarithm rounds it up
+@example(2**80, 1000)  # mounts may report any numbers, and the leader adds them up
 @given(st.integers(0, 2**63), st.sampled_from([1000, 1024]))
 def test_a_chart_is_high_enough(value, unit):
     assert value <= drawing.chart([[(0, 0), (0, value)]], unit, (0, 0)).top <= max(2 * value, 2)
