@@ -71,6 +71,7 @@ import os, subprocess
 
 def test_mount():
     assert os.readlink("/proc/self/ns/mnt") != {os.readlink("/proc/self/ns/mnt")!r}
+    assert os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{{os.getppid()}}/ns/mnt"), "workers would share it"
     subprocess.run(["mount", "-t", "tmpfs", "none", {str(place)!r}], check=True)
     assert os.path.ismount({str(place)!r})
     assert {str(place)!r} not in open("/proc/{os.getpid()}/mountinfo").read()
