@@ -14,7 +14,7 @@ jobs:
   release:
     needs: ci
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 90 # the image for arm64 is built in an emulator
     permissions:
       contents: write
     steps:
@@ -26,6 +26,17 @@ jobs:
         run: sudo make upgrade-test dist
       - name: Check that the tag names this version
         run: test -f "dist/keelfs-${GITHUB_REF_NAME#v}.tar.gz"
+      - name: Build the image for amd64 and arm64, and start each
+        run: |
+          sudo apt-get update -qq && sudo apt-get install -qq buildah qemu-user-static
+          version=${GITHUB_REF_NAME#v}
+          for arch in amd64 arm64; do
+            sudo packaging/build-image --platform "linux/$arch" --pull-always --tag "localhost/keelfs:$arch" \
+              --label "org.opencontainers.image.version=$version"
+            sudo buildah run --isolation chroot "$(sudo buildah from --pull=never --arch "$arch" "localhost/keelfs:$arch")" keelfs --version
+          done
+          sudo buildah manifest create keelfs-both containers-storage:localhost/keelfs:{amd64,arm64}
+          sudo buildah manifest push --all keelfs-both "oci-archive:dist/keelfs-$version-image.tar:localhost/keelfs:$version"
       - name: Publish, with this version's part of the changelog
         env:
           GH_TOKEN: ${{ github.token }}

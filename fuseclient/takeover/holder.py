@@ -41,6 +41,8 @@ from keelfs.fuseclient.takeover.status import State, Status, read_status, write_
 from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
 from keelfs.fuseclient.takeover.worker_lock import try_lock
 
+#: Names the holder in its status. Pods on a node's network share one host name.
+NAME_VARIABLE: Final = "KEELFS_HOLDER"
 #: A holder gives up when this many workers in a row have died before they served.
 DEATHS_MAX: Final = 10
 #: How long a worker may take to leave, or to start if another holder could serve instead. Well within a session's life.
@@ -92,7 +94,7 @@ class Holder:
         self._successor: socket.socket | None = None
         self._stopping_s: float | None = None  # since when
         self._has_served = False
-        self._status = Status(version=plan.version, holder=socket.gethostname())
+        self._status = Status(version=plan.version, holder=os.environ.get(NAME_VARIABLE) or socket.gethostname())
 
     def run(self) -> int:
         """Hold the mount until it ends or has another holder. Returns the exit code. Raises ClientError."""

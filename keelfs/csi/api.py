@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import json
+import os
 import ssl
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator
@@ -98,7 +99,10 @@ class Api:
         try:
             config = (KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()).get()
             assert config is not None
-            http = client_adapter.AsyncClient(config, client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S)))
+            # A pod's proxy is for the store. NO_PROXY cannot name the API server, whose address differs between clusters.
+            in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
+            how = client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S), trust_env=not in_pod)
+            http = client_adapter.AsyncClient(config, how)
         except (ConfigError, OSError, KeyError) as error:
             raise ApiError(f"cannot find the Kubernetes API ({error}); run this in a pod, or set KUBECONFIG") from error
         http.headers["User-Agent"] = f"keelfs-{part}/{__version__}"

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import errno
 import signal
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -21,7 +22,9 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
+from keelfs.csi.metrics import PLUGIN, Calls
 from keelfs.csi.names import DRIVER
+from keelfs.metrics.endpoint import serving_in_client
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 
@@ -136,7 +139,10 @@ class Identity(csi_pb2_grpc.IdentityServicer):
 
 
 class _Statuses(grpc.aio.ServerInterceptor):
-    """The boundary at which exceptions become status codes."""
+    """The boundary at which exceptions become status codes, and calls are counted."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         handler, call = await continuation(handler_call_details), handler_call_details.method.rpartition("/")[2]
@@ -144,24 +150,31 @@ class _Statuses(grpc.aio.ServerInterceptor):
             return None
 
         async def answer(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
+            began_s, code = time.monotonic(), StatusCode.CANCELLED  # if the caller gives up
             try:
-                return await handler.unary_unary(request, context)
+                result, code = await handler.unary_unary(request, context), StatusCode.OK
+                return result
             except ClientError as error:
                 code, why = code_of(error), str(error)
                 _log.warning("a call failed", call=call, code=code.name, why=why)
             except Exception as error:
                 code, why = StatusCode.INTERNAL, f"{call} failed with {type(error).__name__}; see the driver's log"
                 _log.exception("a call failed unexpectedly", call=call)
+            finally:
+                self._calls.add(call, code.name, time.monotonic() - began_s)
             return await context.abort(code, why[:_DETAILS_MAX])
 
         return grpc.unary_unary_rpc_method_handler(answer, handler.request_deserializer, handler.response_serializer)
 
 
 @contextlib.asynccontextmanager
-async def serving(path: Path, add: Callable[[grpc.aio.Server], None], *, topology: bool = False) -> AsyncIterator[None]:
+async def serving(
+    path: Path, add: Callable[[grpc.aio.Server], None], *, topology: bool = False, metrics: str = ""
+) -> AsyncIterator[None]:
     """Serve the identity service, and the services that `add` adds, on a Unix socket. A socket that a predecessor left is
-    replaced. Raises ClientError."""
-    server = grpc.aio.server(interceptors=[_Statuses()])
+    replaced. `metrics`: an address for metrics and probes, which opens after the socket. Raises ClientError."""
+    calls = Calls()
+    server = grpc.aio.server(interceptors=[_Statuses(calls)])
     csi_pb2_grpc.add_IdentityServicer_to_server(Identity(topology=topology), server)
     add(server)
     try:
@@ -171,7 +184,8 @@ async def serving(path: Path, add: Callable[[grpc.aio.Server], None], *, topolog
         raise ClientError(f"cannot listen on {path}; check that its directory is writable, and the path short") from error
     await server.start()
     try:
-        yield
+        async with serving_in_client(metrics, PLUGIN, calls):
+            yield
     finally:
         await server.stop(_GRACE_S)
 

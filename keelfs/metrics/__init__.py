@@ -1,1 +1,1 @@
-"""Prometheus metrics (docs/reference/metrics.md) and traces. Imported only with `--metrics` or `--trace-slow`."""
+"""Prometheus metrics (docs/reference/metrics.md) and traces. A mount imports it only for `--metrics` or `--trace-slow`."""

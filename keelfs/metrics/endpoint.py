@@ -1,4 +1,4 @@
-"""Answers `GET /metrics` on the event loop of a process. A server also answers `GET /ready`, for probes without TLS.
+"""Answers `GET /metrics` on the event loop of a process. It also answers `GET /live` and `GET /ready`, for probes without TLS.
 
 The HTTP server of prometheus-client starts a thread for every connection, without a limit, and would read state that belongs to
 the event loop. This one has the limits of the other ports.
@@ -35,7 +35,7 @@ _ANSWER: Final = (
 
 @contextlib.asynccontextmanager
 async def serving(
-    address: str, metrics: Sequence[Group[Source, Any]], source: Source, is_ready: Callable[[], bool] | None = None
+    address: str, metrics: Sequence[Group[Source, Any]], source: Source, is_ready: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
     one_at_a_time, next_s = asyncio.Lock(), 0.0
@@ -69,9 +69,9 @@ async def serving(
 
 @contextlib.asynccontextmanager
 async def serving_in_client(address: str, metrics: Sequence[Group[Source, Any]], source: Source) -> AsyncIterator[None]:
-    """The same for a mount or a gateway. Raises ClientError."""
+    """The same for any other process, which is ready while it serves. Without an address, nothing. Raises ClientError."""
     try:
-        async with serving(address, metrics, source):
+        async with serving(address, metrics, source) if address else contextlib.nullcontext():
             yield
     except ServerError as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
@@ -80,7 +80,7 @@ async def serving_in_client(address: str, metrics: Sequence[Group[Source, Any]],
 class _Scrape(asyncio.Protocol):
     """One request. The connection stays an opening, so newer ones displace it if it is silent."""
 
-    def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]], is_ready: Callable[[], bool] | None) -> None:
+    def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]], is_ready: Callable[[], bool]) -> None:
         self._is_ready = is_ready
         self._opening = opening
         self._render = render
@@ -107,7 +107,9 @@ class _Scrape(asyncio.Protocol):
             except Exception as error:  # looking must never stop a server or a mount
                 _log.error("the metrics could not be collected", exc_info=error)
                 status, body = b"500 Internal Server Error", b"The metrics could not be collected; see the log.\n"
-        elif self._is_ready is not None and self._request.startswith(b"GET /ready "):
+        elif self._request.startswith(b"GET /live "):
+            status, body = b"200 OK", b"alive\n"
+        elif self._request.startswith(b"GET /ready "):
             status, body = (b"200 OK", b"ready\n") if self._is_ready() else (b"503 Service Unavailable", b"not ready\n")
         if not self._transport.is_closing():
             self._transport.write(_ANSWER % (status, len(body), body))

@@ -32,3 +32,5 @@ def _metric(name: str, kind: Kind, meaning: str) -> Metric[dict[str, float]]:
 
 
 PROCESS: Final[Group[Any, dict[str, float]]] = Group(_look, [_metric(*row) for row in _ROWS])
+#: For a process that has nothing else to tell.
+BASIC: Final[tuple[Group[Any, Any], ...]] = (Group(lambda _: True, (BUILD,)), PROCESS)

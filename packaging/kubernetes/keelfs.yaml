@@ -13,6 +13,24 @@ metadata:
 description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
 value: 1000000000  # the highest below the system's classes
 ---
+# Source: keelfs/templates/node.yaml
+# Outside kube-system, GKE admits critical pods only if a quota covers them. Elsewhere it has no effect.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: keelfs-node
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: keelfs
+spec:
+  hard: {pods: 1G}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
+
+---
 # Source: keelfs/templates/meta.yaml
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -111,6 +129,14 @@ data:
         "cacheSize": "2Gi",
         "mountImage": "localhost/keelfs:0.2.0",
         "mountMemoryLimit": "2Gi"
+      },
+      "podOptions": {
+        "env": [],
+        "hostNetwork": false,
+        "podAnnotations": {},
+        "podLabels": {},
+        "volumeMounts": [],
+        "volumes": []
       },
       "priorityClassName": "system-node-critical",
       "rules": []
@@ -388,7 +414,9 @@ spec:
       app.kubernetes.io/name: keelfs
   template:
     metadata:
-      annotations: {}
+      annotations:
+        prometheus.io/port: "7426"
+        prometheus.io/scrape: "true"
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: keelfs
@@ -401,9 +429,9 @@ spec:
         - --node=$(NODE)
         - --settings=/etc/keelfs-node/settings.json
         - --kubelet-dir=/var/lib/kubelet
-        - --ready-file=/dev/shm/ready
         - --kubelet-host=$(NODE_IP)
         - --kubelet-port=10250
+        - --metrics=[$(POD_IP)]:7426
         env:
         - name: NODE
           valueFrom:
@@ -413,9 +441,30 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.hostIP
+        - name: POD_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.podIP
         image: localhost/keelfs:0.2.0
         imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /live
+            port: metrics
+          periodSeconds: 30
+          timeoutSeconds: 10
         name: node
+        ports:
+        - containerPort: 7426
+          name: metrics
+        readinessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /ready
+            port: metrics
+          periodSeconds: 10
+          timeoutSeconds: 10
         resources:
           requests:
             cpu: 10m
@@ -426,13 +475,11 @@ spec:
           runAsGroup: 0
           runAsUser: 0
         startupProbe:
-          exec:
-            command:
-            - sh
-            - -c
-            - test -e /dev/shm/ready
-          failureThreshold: 300
-          periodSeconds: 2
+          failureThreshold: 600
+          httpGet:
+            path: /ready
+            port: metrics
+          periodSeconds: 1
           timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
@@ -474,6 +521,48 @@ spec:
           name: registry
       enableServiceLinks: false
       hostPID: true
+      initContainers:
+      - command:
+        - sh
+        - -c
+        - |
+          test -d "/kubelet/pods/$POD_UID" && exit
+          echo "node.kubeletDir is $KUBELET_DIR, which the kubelet of $NODE does not use; set it to the kubelet's --root-dir"
+          sed -n "s|^[^/]*\(/[^ ]*\)/pods/$POD_UID/.*|That directory seems to be \1, or to end with it.|p" /proc/self/mountinfo | head -n 1
+          exit 1
+        env:
+        - name: KUBELET_DIR
+          value: /var/lib/kubelet
+        - name: NODE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
+        - name: POD_UID
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.uid
+        image: localhost/keelfs:0.2.0
+        imagePullPolicy: IfNotPresent
+        name: check
+        resources:
+          requests:
+            cpu: 10m
+            memory: 128Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+          runAsUser: 0
+          seLinuxOptions:
+            type: spc_t
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /kubelet
+          mountPropagation: HostToContainer
+          name: kubelet
+          readOnly: true
       nodeSelector:
         kubernetes.io/os: linux
       priorityClassName: system-node-critical
@@ -507,7 +596,6 @@ spec:
   updateStrategy:
     rollingUpdate:
       maxUnavailable: 10%
-
 ---
 # Source: keelfs/templates/controller.yaml
 apiVersion: apps/v1
@@ -527,7 +615,9 @@ spec:
       app.kubernetes.io/name: keelfs
   template:
     metadata:
-      annotations: {}
+      annotations:
+        prometheus.io/port: "7425"
+        prometheus.io/scrape: "true"
       labels:
         app.kubernetes.io/component: controller
         app.kubernetes.io/instance: keelfs
@@ -538,9 +628,32 @@ spec:
         - csi
         - controller
         - --check-interval=5m
+        - --metrics=[$(POD_IP)]:7425
+        env:
+        - name: POD_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.podIP
         image: localhost/keelfs:0.2.0
         imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /live
+            port: metrics
+          periodSeconds: 30
+          timeoutSeconds: 10
         name: controller
+        ports:
+        - containerPort: 7425
+          name: metrics
+        readinessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /ready
+            port: metrics
+          periodSeconds: 10
+          timeoutSeconds: 10
         resources:
           requests:
             cpu: 20m
@@ -556,6 +669,13 @@ spec:
           runAsUser: 65532
           seccompProfile:
             type: RuntimeDefault
+        startupProbe:
+          failureThreshold: 600
+          httpGet:
+            path: /ready
+            port: metrics
+          periodSeconds: 1
+          timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /csi
@@ -730,9 +850,9 @@ spec:
       - args:
         - server
         - --data=/data/node
-        - --metrics=0.0.0.0:7423
         - --session-ttl=120s
         - --delete-delay=30s
+        - --metrics=[$(POD_IP)]:7423
         env:
         - name: POD
           valueFrom:
@@ -744,11 +864,22 @@ spec:
           value: /certs/$(POD).crt
         - name: KEELFS_TLS_KEY
           value: /certs/$(POD).key
+        - name: POD_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.podIP
         envFrom:
         - secretRef:
             name: bucket
         image: localhost/keelfs:0.2.0
         imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /live
+            port: metrics
+          periodSeconds: 30
+          timeoutSeconds: 10
         name: server
         ports:
         - containerPort: 7420
@@ -1052,20 +1183,28 @@ spec:
         && variables.pod.metadata.name.startsWith('keelfs-mount-')
     - message: a mount pod cannot have the labels that Services select
       expression: >-
-        variables.deletes || object.metadata.?labels.orValue({}).all(key, !key.startsWith('app.kubernetes.io/'))
+        variables.deletes || !('app.kubernetes.io/component' in object.metadata.?labels.orValue({}))
     - message: a mount pod has one container, and the service account keelfs-mount
       expression: >-
         variables.deletes || (object.spec.serviceAccountName == 'keelfs-mount' && size(object.spec.containers) == 1
         && !has(object.spec.initContainers) && !has(object.spec.resourceClaims))
-    - message: a mount pod cannot refer to Secrets or ConfigMaps, except the chart's image.pullSecrets
+    - message: a mount pod cannot refer to Secrets or ConfigMaps, except those in the chart's values
       expression: >-
         variables.deletes || (
-        object.spec.containers.all(one, !has(one.envFrom) && one.?env.orValue([]).all(variable, !has(variable.valueFrom)))
+        object.spec.containers.all(one, !has(one.envFrom) && one.?env.orValue([]).all(variable, !has(variable.valueFrom)
+        || has(variable.valueFrom.fieldRef) || has(variable.valueFrom.resourceFieldRef)
+        || variable.valueFrom.?secretKeyRef.?name.orValue('') in []
+        || variable.valueFrom.?configMapKeyRef.?name.orValue('') in []))
         && object.spec.?imagePullSecrets.orValue([]).all(one, one.name in []))
-    - message: a mount pod has only hostPath and emptyDir volumes, and the claims in the chart's mount.cacheClaims
+    - message: a mount pod has only hostPath and emptyDir volumes, its own tokens, and the volumes in the chart's values
       expression: >-
         variables.deletes || object.spec.?volumes.orValue([]).all(one, has(one.hostPath) || has(one.emptyDir)
-        || one.?persistentVolumeClaim.?claimName.orValue('') in [])
+        || one.?persistentVolumeClaim.?claimName.orValue('') in []
+        || one.?secret.?secretName.orValue('') in []
+        || one.?configMap.?name.orValue('') in []
+        || has(one.projected) && one.projected.sources.all(source, has(source.serviceAccountToken) || has(source.downwardAPI)
+        || source.?secret.?name.orValue('') in []
+        || source.?configMap.?name.orValue('') in []))
 ---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: admissionregistration.k8s.io/v1

@@ -13,6 +13,7 @@ import pytest
 from bench.sessions.reports import latency
 from keelfs.core import entry as ops
 from keelfs.core.cluster import mirror
+from keelfs.csi.metrics import PLUGIN
 from keelfs.gateway.metrics import GATEWAY
 from keelfs.metaserver.activity import totals
 from keelfs.metaserver.activity.tally import Tally
@@ -41,6 +42,7 @@ WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "s
         (catalog.SERVER, (*OF_LEADERS, OF_MIRRORS)),
         (catalog.MOUNT, ("Every process", "A mount")),
         (GATEWAY, ("Every process", "A gateway")),
+        (PLUGIN, ("Every process", "A CSI plugin")),
     ],
 )
 def test_the_document_has_every_metric_and_no_other(groups, headings):

@@ -137,6 +137,21 @@ def test_a_google_key_from_a_kubernetes_secret(
     assert "X-Goog-Signature=" in store.signer().url("GET", "x", {}, 1e9)
 
 
+def test_a_mount_pod_whose_secret_has_no_keys_uses_its_aws_role(
+    fake: FakeStore, connect: Connect, rotate: Callable[[str], object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = Secret.parse({"servers": "a", "insecure": "true"})
+    state = mock.Mock(put=lambda name, text: (tmp_path / name).write_text(text))
+    node.Credentials(secret, {}).write_for_pod(state, tmp_path, mock.Mock(), mock.Mock())
+    role = {"AccessKeyId": "of-the-role", "SecretAccessKey": "s", "Token": "t", "Expiration": "2100-01-01T00:00:00Z"}
+    with FakeStore().running() as agent:  # as of EKS Pod Identity
+        agent.fault = lambda call: call.reply(200, json.dumps(role).encode(), {})
+        for name, value in (_variables(secret) | {"AWS_CONTAINER_CREDENTIALS_FULL_URI": f"{agent.endpoint}/role"}).items():
+            monkeypatch.setenv(name, value.replace("/state", str(tmp_path)))
+        connect(f"s3://bucket?endpoint={fake.endpoint}").put("x", [b"x"])
+    assert "=of-the-role/" in fake.seen[-1][3]["authorization"]
+
+
 def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "token").write_text("of the pod")
     federation = {"type": "external_account", "audience": "pool", "subject_token_type": "urn:ietf:params:oauth:token-type:jwt"}

@@ -14,7 +14,8 @@ import httpx2
 import pytest
 
 from keelfs.base.mount_table import mount_lines
-from keelfs.csi.api import Api
+from keelfs.csi.api import SECRET, Api
+from keelfs.csi.pod_options import ContainerOptions
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from keelfs.csi.sidecar import admission, certificate, layout, mounter, webhook
 from keelfs.csi.sidecar.injection import Template
@@ -72,6 +73,28 @@ def secrets_of(found):
 
 
 # --- admission
+
+
+async def test_the_charts_variables_and_volumes_reach_only_the_container_that_uses_the_store(api, monkeypatch):
+    variable, volume = {"name": "HTTPS_PROXY", "value": "http://proxy"}, {"name": "ca", "configMap": {"name": "ca"}}
+    additions = ContainerOptions(env=[variable], volumes=[volume], volumeMounts=[{"name": "ca", "mountPath": "/ca"}])
+    monkeypatch.setitem(globals(), "TEMPLATE", Template("keelfs:1", "Never", {}, additions))
+    once = await admitted(api, pod("app", "data"))
+    assert [name for name, one in containers(once).items() if variable in one.get("env", ())] == ["keelfs-fs-data"]
+    assert {"name": "ca", "mountPath": "/ca"} in containers(once)["keelfs-fs-data"]["volumeMounts"]
+    assert once["spec"]["volumes"].count(volume) == 1
+
+
+async def test_a_pod_reaches_the_api_server_without_the_proxy_of_the_store(server, monkeypatch):
+    for name, value in {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "no_proxy": "", "NO_PROXY": ""}.items():
+        monkeypatch.setenv(name, value)
+    for name in ("http_proxy", "https_proxy"):
+        monkeypatch.setenv(name, "http://127.0.0.1:1")
+    direct = Api.connect("webhook", server.kubeconfig)
+    try:
+        assert await direct.get(SECRET, "keelfs-csi", "keelfs")
+    finally:
+        await direct.close()
 
 
 async def test_only_claims_of_keelfs_are_replaced_and_only_the_mounter_is_privileged(server, api):

@@ -1,15 +1,12 @@
-"""The gateway with other features, in the container image, and with many keys."""
+"""The gateway with other features, and with many keys."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import re
-import shutil
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,31 +14,13 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
-import yaml
 
-from keelfs.gateway.serving import HEALTH
 from keelfs.protos import meta_pb2 as pb
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, connect
-from tests.debian import run
-from tests.gateway.site import PART, SECRET, Gateway, Keys, everything_in, login, refused, upload_parts
+from tests.gateway.site import PART, Gateway, Keys, everything_in, refused, upload_parts
 from tests.integration.object_servers import CREDENTIALS
-from tests.kubernetes.harness.containers import KEELFS, USER, keelfs_image
 from tests.waiting import wait_for
-
-ROOT = Path(__file__).resolve().parents[2]
-DEPLOYMENT, SERVICE = yaml.safe_load_all((ROOT / "packaging/kubernetes/gateway.yaml").read_text())
-POD = DEPLOYMENT["spec"]["template"]
-[CONTAINER] = POD["spec"]["containers"]
-
-
-def test_the_parts_of_the_kubernetes_example_fit_together() -> None:
-    probe, [port] = CONTAINER["readinessProbe"]["httpGet"], SERVICE["spec"]["ports"]
-    assert (CONTAINER["image"], CONTAINER["securityContext"]["runAsUser"], probe["path"]) == (KEELFS, USER, HEALTH)
-    assert f"--listen=0.0.0.0:{probe['port']}" in CONTAINER["args"]
-    assert port["targetPort"] == probe["port"]
-    assert SERVICE["spec"]["selector"] == DEPLOYMENT["spec"]["selector"]["matchLabels"] == POD["metadata"]["labels"]
-    assert [one["name"] for one in CONTAINER["volumeMounts"]] == [one["name"] for one in POD["spec"]["volumes"]]
 
 
 @contextlib.contextmanager
@@ -56,67 +35,6 @@ def presigned(home: Path, count: int = 1, *options: object, **variables: str) ->
         cluster.start("--data-access", "presigned", *options)
         cluster.env = {name: value for name, value in cluster.env.items() if name not in CREDENTIALS}
         yield cluster
-
-
-@pytest.fixture
-def container() -> Iterator[str]:
-    """The name of a container of buildah, with the files of the image."""
-    with keelfs_image() as image:
-        name = run("buildah", "from", image).strip()
-    yield name
-    run("buildah", "rm", name)
-
-
-@pytest.mark.soak
-@pytest.mark.fuse
-@pytest.mark.parametrize("protocol", ["s3", "webdav"])
-def test_the_image_runs_the_kubernetes_example(protocol: str, container: str, home: Path) -> None:
-    """In the image's files, as its user and without /dev/fuse, but without Kubernetes."""
-    root = Path(run("buildah", "mount", container).strip())
-    variables = json.loads(run("buildah", "inspect", container))["OCIv1"]["config"]["Env"]
-    with presigned(home) as cluster:
-        (top := cluster.mount("mnt") / "analytics").mkdir()
-        os.chown(top, USER, USER)
-        keys = Keys(cluster)
-        keys.grant("analytics", "analytics")
-        guide = re.search(
-            r"--from-file=keys.toml=/dev/stdin <<END\n(.*?)END", (ROOT / "docs/guides/gateway.md").read_text(), re.DOTALL
-        )
-        for name in ("keys", "analytics"):
-            (root / name).mkdir()
-        (root / "keys/keys.toml").write_text(guide[1].replace("$SECRET", SECRET))
-        for source, name in (("ca.crt", "ca.crt"), ("analytics.crt", "tls.crt"), ("analytics.key", "tls.key")):
-            shutil.copy(keys.certs / source, root / "analytics" / name)
-        for path in (*root.glob("keys/*"), *root.glob("analytics/*")):
-            os.chown(path, 0, POD["spec"]["securityContext"]["fsGroup"])
-            path.chmod(POD["spec"]["volumes"][0]["secret"]["defaultMode"])
-        gateway = Gateway(keys)
-        changes = {"$(SERVERS)/main": f"{cluster.address}/test", "0.0.0.0:7440": f"127.0.0.1:{gateway.port}", "s3": protocol}
-        words = [re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], word) for word in CONTAINER["args"]]
-        env = dict(one.split("=") for one in variables) | {
-            one["name"]: one["value"] for one in CONTAINER["env"] if "value" in one
-        }
-        with subprocess.Popen(
-            [shutil.which("chroot"), f"--userspec={USER}:{USER}", root, "keelfs", *words], env=env
-        ) as process:
-            try:
-                wait_for(lambda: process.poll() is not None or _is_healthy(gateway), "the gateway", every_s=0.2)
-                data = os.urandom(100_000)
-                if protocol == "s3":
-                    with contextlib.closing(gateway.client("analytics")) as s3:
-                        s3.put_object(Bucket="analytics", Key="k", Body=data)
-                else:
-                    assert gateway.send("PUT", "/k", login("analytics"), data)[0] == 201
-                assert (top / "k").read_bytes() == data
-            finally:
-                process.terminate()
-        assert process.returncode == 0
-
-
-def _is_healthy(gateway: Gateway) -> bool:
-    with contextlib.suppress(ConnectionError):
-        return gateway.send("GET", HEALTH, {})[0] == 200
-    return False
 
 
 @pytest.mark.soak

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import functools
+import json
 import re
+import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
 from keelfs import __version__
+from keelfs.csi.node.settings import NodeSettings
+from keelfs.csi.pod_options import ContainerOptions
 from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, manifests, rendered
 from tests.kubernetes.harness.containers import KEELFS
 from tests.kubernetes.harness.site import ROOT
@@ -16,8 +22,52 @@ from tests.kubernetes.harness.site import ROOT
 pytestmark = pytest.mark.usefixtures("tools")
 
 
-def objects(*settings: str) -> dict[tuple[str, str], dict[str, Any]]:
-    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(rendered(*settings)) if one}
+_MANAGED = {
+    "pods": {
+        "podLabels": {"team": "storage"},
+        "env": [{"name": "LEVEL", "value": "all"}],
+        "caBundle": "authorities",
+        "proxy": {"url": "http://proxy:3128"},
+        "hostNetwork": True,
+        "nodeSelector": {"pool": "system"},
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}},
+    },
+    "meta": {"env": [{"name": "LEVEL", "value": "own"}], "hostNetwork": False},
+    "mount": {
+        "env": [{"name": "TOKEN", "valueFrom": {"secretKeyRef": {"name": "token", "key": "token"}}}],
+        "hostNetwork": False,
+        "metrics": True,
+    },
+    "webhook": {"enabled": True},
+    "dashboard": {"enabled": True, "httpsSecret": "https"},
+    "gateway": {"protocols": ["s3", "webdav"], "clients": ["analytics"], "httpsSecret": "https"},
+    "podMonitor": {"enabled": True},
+    "networkPolicy": {"enabled": True, "clients": [{"ipBlock": {"cidr": "10.0.0.0/16"}}]},
+}
+_Objects = dict[tuple[str, str], dict[str, Any]]
+
+
+def _parsed(text: str) -> _Objects:
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.load_all(text, yaml.CSafeLoader) if one}
+
+
+def objects(*settings: str) -> _Objects:
+    return _parsed(rendered(*settings))
+
+
+@functools.cache
+def managed() -> _Objects:
+    """With every part, and most options."""
+    done = helm("template", "keelfs", str(CHART), *EXAMPLE, *(f"--set-json={k}={json.dumps(v)}" for k, v in _MANAGED.items()))
+    assert done.returncode == 0, done.stderr
+    return _parsed(done.stdout)
+
+
+def pods() -> dict[str, dict[str, Any]]:
+    """The pod templates of `managed`, by component. The placeholder runs nothing, and has only the node plugin's place."""
+    found = [one["spec"]["template"] for one in managed().values() if "template" in one.get("spec", {})]
+    by_part = {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in found}
+    return {part: pod for part, pod in by_part.items() if part != "placeholder"}
 
 
 def test_helm_finds_no_fault() -> None:
@@ -59,6 +109,10 @@ def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> No
         ("store.url=s3://key:secret@bucket", "/store/url"),
         ("meta.replicas=2", "/meta/replicas"),
         ("meta.replica=3", "replica"),
+        ("mount.nodeSelector.pool=gpu", "/mount/nodeSelector"),
+        ("mount.metrics=true,pods.hostNetwork=true", "the same port for metrics"),
+        ("networkPolicy.enabled=true,node.hostNetwork=true", "add the nodes' addresses"),
+        ("pods.volumes[0].name=share,pods.volumes[0].nfs.path=/", "a volume of the type nfs"),
         ("certificates.clients={admin}", "/certificates/clients"),
         ("storageClass.isDefault=true", "cannot keep its metadata on KeelFS"),
         ("meta.storage.className=keelfs", "cannot keep its metadata on KeelFS"),
@@ -93,7 +147,73 @@ def test_every_service_selects_a_label_that_a_node_cannot_give_to_a_mount_pod() 
     assert [one for one in selectors if "app.kubernetes.io/component" not in one] == []
 
 
-@pytest.mark.parametrize(("version", "is_needed"), [("v1.34.1-gke.100", True), ("v1.34.1", False)])
-def test_critical_pods_get_the_quota_that_gke_asks_for(version: str, is_needed: bool) -> None:
-    done = helm("template", "keelfs", str(CHART), *EXAMPLE, f"--kube-version={version}")
-    assert (done.returncode, "kind: ResourceQuota" in done.stdout) == (0, is_needed), done.stderr
+def test_critical_pods_get_the_quota_that_gke_asks_for() -> None:
+    [scope] = managed()["ResourceQuota", "keelfs-node"]["spec"]["scopeSelector"]["matchExpressions"]
+    assert pods()["node"]["spec"]["priorityClassName"] in scope["values"]
+
+
+def test_no_template_depends_on_the_cluster_the_time_or_chance() -> None:
+    """Argo CD and `helm template` would then give other objects than `helm install`."""
+    impure = r"\b(lookup|now|rand[A-Z]\w*|uuidv4|gen[A-Z]\w*|Capabilities|IsInstall|IsUpgrade|Revision)\b"
+    actions = [one for path in CHART.glob("templates/*") for one in re.findall(r"\{\{(?!-? ?/\*).*?\}\}", path.read_text())]
+    assert len(actions) > 100
+    assert [one for one in actions if re.search(impure, re.sub('"[^"]*"', "", one))] == []
+
+
+def test_every_pod_gets_the_options_and_only_containers_of_keelfs_get_the_proxy() -> None:
+    assert pods().keys() >= {"meta", "setup", "controller", "node", "webhook", "dashboard", "s3", "webdav", "check"}
+    for part, pod in pods().items():
+        assert pod["metadata"]["labels"]["team"] == "storage", part
+        assert {"name": "keelfs-ca-bundle", "configMap": {"name": "authorities"}} in pod["spec"]["volumes"], part
+        for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
+            names = [one["name"] for one in container.get("env", ())]
+            assert names.count("HTTPS_PROXY") == names.count("LEVEL") == (container["image"] == KEELFS), part
+
+
+def test_the_options_of_a_part_win() -> None:
+    specs = {part: pod["spec"] for part, pod in pods().items()}
+    assert {"name": "LEVEL", "value": "own"} in specs["meta"]["containers"][0]["env"]
+    assert (specs["meta"].get("hostNetwork"), specs["controller"]["hostNetwork"]) == (None, True)
+    assert specs["meta"]["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
+    assert (specs["meta"]["priorityClassName"], specs["setup"]["priorityClassName"]) == ("keelfs-meta", "")
+
+
+def test_the_placement_of_all_pods_keeps_the_node_plugin_from_no_node() -> None:
+    node, controller = (pods()[part]["spec"] for part in ("node", "controller"))
+    assert (controller["nodeSelector"], "affinity" in controller) == ({"pool": "system"}, True)
+    assert (node["nodeSelector"], "affinity" in node) == ({"kubernetes.io/os": "linux"}, False)
+
+
+def test_every_part_has_probes_and_no_two_parts_share_a_port() -> None:
+    servers = [pods()[part]["spec"]["containers"][0] for part in pods().keys() - {"setup", "check"}]
+    assert all(one.keys() >= {"startupProbe", "readinessProbe", "livenessProbe"} for one in servers)
+    ports = [port for one in servers for port in one["ports"]]
+    assert len({port["containerPort"] for port in ports}) == len(ports)
+    opened = {port["port"] for rule in managed()["NetworkPolicy", "keelfs"]["spec"]["ingress"] for port in rule["ports"]}
+    assert {port["name"] for port in ports} == opened
+
+
+def test_the_node_plugin_and_the_webhook_understand_the_options_and_the_policy_admits_them() -> None:
+    options = NodeSettings.parse(managed()["ConfigMap", "keelfs-node"]["data"]["settings.json"].encode(), {}).pod_options
+    assert (options.pod_labels, options.metrics_port) == ({"team": "storage"}, 7424)
+    assert {one["name"] for one in options.env} >= {"HTTPS_PROXY", "LEVEL", "TOKEN"}
+    variables = managed()["ValidatingAdmissionPolicy", "keelfs-node"]["spec"]["variables"]
+    assert {"name": "secrets", "expression": '["keelfs-csi","token"]'} in variables
+    [given] = [one for one in pods()["webhook"]["spec"]["containers"][0]["args"] if one.startswith("--additions=")]
+    names = {one["name"] for one in ContainerOptions.model_validate_json(given.partition("=")[2]).env}
+    assert names == {"REQUESTS_CA_BUNDLE", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"}
+
+
+def test_the_check_of_the_kubelets_directory_says_what_is_wrong(tmp_path: Path) -> None:
+    *shell, script = pods()["check"]["spec"]["containers"][0]["command"]
+    assert pods()["node"]["spec"]["initContainers"] == pods()["check"]["spec"]["containers"]
+    (tmp_path / "pods/ours").mkdir(parents=True)
+    (tmp_path / "mountinfo").write_text("7 6 8:1 /var/lib/k0s/kubelet/pods/other/etc-hosts /etc/hosts rw - ext4 /dev/sda1 rw\n")
+    script = script.replace('"/kubelet', f'"{tmp_path}').replace("/proc/self", str(tmp_path))
+    right, wrong = (
+        subprocess.run([*shell, script], env={"POD_UID": uid}, capture_output=True, text=True, check=False)
+        for uid in ("ours", "other")
+    )
+    assert (right.returncode, right.stdout, wrong.returncode) == (0, "", 1)
+    assert "node.kubeletDir" in wrong.stdout
+    assert "seems to be /var/lib/k0s/kubelet," in wrong.stdout

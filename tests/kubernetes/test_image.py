@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,15 @@ def test_the_image_has_the_libraries_that_the_tests_use() -> None:
     )
     assert any(pin.startswith("lightkube==") for pin in image)
     assert image <= tested, "run `make lock`"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("machine_name", ["x86_64", "aarch64"])
+def test_the_lock_has_wheels_for_each_platform_of_the_image(machine_name: str, tmp_path: Path) -> None:
+    """The image has no compiler. It has Debian 12's Python and glibc. This asks the package index."""
+    platform = ("--python-version=3.11", f"--python-platform={machine_name}-manylinux_2_36", "--only-binary=:all:")
+    locked = ("--no-deps", "--require-hashes", f"--requirements={_LOCK}")
+    run(Path(sys.executable).with_name("uv"), "pip", "install", "--dry-run", f"--target={tmp_path}", *platform, *locked)
 
 
 def test_the_build_prunes_only_libraries_that_it_has_installed() -> None:

@@ -21,13 +21,13 @@ _THREADS: Final = 256
 _log = get_logger(__name__)
 
 
-async def run(path: Path, *, topology: bool, check_s: float) -> None:
+async def run(path: Path, *, topology: bool, check_s: float, metrics: str) -> None:
     """Until SIGTERM or SIGINT. `check_s`: between two checks of the claims; 0 = none. Raises ClientError."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_THREADS))
     async with contextlib.AsyncExitStack() as stack:
         service, add = Controller(), csi_pb2_grpc.add_ControllerServicer_to_server
         stack.push_async_callback(service.close)
-        await stack.enter_async_context(serving(path, lambda server: add(service, server), topology=topology))
+        await stack.enter_async_context(serving(path, lambda server: add(service, server), topology=topology, metrics=metrics))
         if check_s:
             api = Api.connect("controller")
             stack.push_async_callback(api.close)

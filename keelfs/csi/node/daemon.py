@@ -22,9 +22,9 @@ _log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager
-async def running(host: Host, topology_keys: Sequence[str] = ()) -> AsyncIterator[None]:
+async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = "") -> AsyncIterator[None]:
     """Serve PLUGIN_DIR/csi.sock. It starts without the API server, and has the spare descriptors on entry.
-    `topology_keys`: the labels that say where the node is. Raises ClientError."""
+    `topology_keys`: the labels that say where the node is. `metrics`: as for `serving`. Raises ClientError."""
     mounts, times = Mounts(host), host.times
     service, endpoint = NodeService(host, mounts, topology_keys), host.plugin_dir / "csi.sock"
     try:
@@ -47,7 +47,9 @@ async def running(host: Host, topology_keys: Sequence[str] = ()) -> AsyncIterato
         for mount in mounts:
             await mount.spare_sought.wait()
         add = csi_pb2_grpc.add_NodeServicer_to_server
-        await stack.enter_async_context(serving(endpoint, lambda server: add(service, server), topology=bool(topology_keys)))
+        await stack.enter_async_context(
+            serving(endpoint, lambda server: add(service, server), topology=bool(topology_keys), metrics=metrics)
+        )
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         for job, every_s in jobs:
             stack.callback(tasks.create_task(_repeat(job, every_s)).cancel)

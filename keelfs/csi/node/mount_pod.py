@@ -11,6 +11,7 @@ from keelfs.csi.node.record import digest
 from keelfs.csi.node.state_dir import CA, LEAVING, STORE_KEYS, TOKEN
 from keelfs.csi.parameters import quantity
 from keelfs.csi.secret import VOLUME_KEY
+from keelfs.fuseclient.takeover.holder import NAME_VARIABLE
 from keelfs.objects.object_store import KEYS_VARIABLE
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from keelfs.csi.node.host import Host
     from keelfs.csi.node.record import Record
     from keelfs.csi.parameters import MountSettings
+    from keelfs.csi.pod_options import PodOptions
     from keelfs.csi.secret import Secret
 
 ACCOUNT: Final = "keelfs-mount"
@@ -30,6 +32,8 @@ _CACHE_GROUP: Final = 65532
 #: A pod that is deleted asks for a successor, and serves for this long while it waits.
 _LEAVING_S: Final = 120
 _STORING_S: Final = 60
+_LEAVE: Final = f"echo ${NAME_VARIABLE} >>{_STATE}/{LEAVING}; sleep {_LEAVING_S}"
+_OWN_NAME: Final = {"name": NAME_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
 
 OUT_OF_MEMORY: Final = (
     "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower the option buffer_size"
@@ -58,9 +62,9 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
         "imagePullPolicy": "IfNotPresent",  # a successor must start while the registry is down
         "command": ["keelfs"],
         "args": [word.replace("$", "$$") for word in _arguments(record, secret, settings)],
-        "env": [{"name": name, "value": value} for name, value in _variables(secret).items()],
+        "env": [_OWN_NAME, *({"name": name, "value": value} for name, value in _variables(secret).items())],
         "resources": _resources(settings),
-        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", f"hostname >>{_STATE}/{LEAVING}; sleep {_LEAVING_S}"]}}},
+        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", _LEAVE]}}},
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {
             "allowPrivilegeEscalation": False,
@@ -72,7 +76,7 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
     here = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host.name]}]}
     user = {"runAsNonRoot": True, "runAsUser": record.user, "runAsGroup": record.user}
     group = {"fsGroup": _CACHE_GROUP, "fsGroupChangePolicy": "OnRootMismatch"} if settings.cache.startswith("pvc:") else {}
-    return {
+    pod = {
         "metadata": {
             "namespace": host.cluster.namespace,
             "labels": {MOUNT_LABEL: mount_id},
@@ -95,11 +99,26 @@ def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path
             "volumes": volumes,
         },
     }
+    _add_options(pod, host.settings.pod_options)
+    return pod
+
+
+def _add_options(pod: Json, options: PodOptions) -> None:
+    metadata, spec = pod["metadata"], pod["spec"]
+    metadata["labels"] = options.pod_labels | metadata["labels"]
+    metadata["annotations"] = options.pod_annotations | metadata["annotations"]
+    container = options.added_to(spec["containers"][0])
+    spec |= {"containers": [container], "volumes": [*spec["volumes"], *options.volumes]}
+    if options.host_network:
+        spec |= {"hostNetwork": True, "dnsPolicy": "ClusterFirstWithHostNet"}
+    if options.metrics_port:
+        container["args"].append(f"--metrics=0.0.0.0:{options.metrics_port}")
+        container["ports"] = [{"name": "metrics", "containerPort": options.metrics_port}]
 
 
 def digest_of(pod: Json, secret: Secret) -> str:
     """Changes when the mount needs another pod. An image of version 0.2 reads the bucket's keys only when it starts."""
-    return digest(pod["spec"], secret.store_variables)
+    return digest(pod["spec"], pod["metadata"]["labels"], pod["metadata"]["annotations"], secret.store_variables)
 
 
 def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[str]:

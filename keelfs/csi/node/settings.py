@@ -15,6 +15,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.csi.mount_options import Options
 from keelfs.csi.parameters import MountSettings
+from keelfs.csi.pod_options import PodOptions
 
 
 class _Layer(BaseModel):
@@ -31,6 +32,7 @@ class Rule(_Layer):
 class NodeSettings(_Layer):
     rules: tuple[Rule, ...] = ()
     cache_dirs: tuple[str, ...] = ()  # which `cache: hostPath:...` may name
+    pod_options: PodOptions = PodOptions()
     image_pull_secrets: tuple[str, ...] = ()
     priority_class_name: str = "keelfs-mount"
 

@@ -11,11 +11,12 @@ binds them, protects them from deletion, and enforces ReadWriteOncePod.
 from __future__ import annotations
 
 import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.parameters import MountSettings, quantity
+from keelfs.csi.pod_options import ContainerOptions
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.sidecar import layout
 from keelfs.csi.sidecar.layout import MOUNTPOINT, Places, own_name
@@ -47,6 +48,7 @@ class Template:
     image: str
     pull_policy: str
     defaults: Mapping[str, str]
+    additions: ContainerOptions = field(default_factory=ContainerOptions)
 
 
 def used_claims(pod: Json) -> dict[str, str]:
@@ -68,7 +70,7 @@ def inject(
         )
     given = {one["name"]: one for one in spec["volumes"]}
     read_only = {name: bool((given[name].get("persistentVolumeClaim") or {}).get("readOnly")) for name in settings}
-    volumes = []
+    volumes = [*template.additions.volumes]
     for name in settings:
         earlier = given.get(own_name("secret", name), {}).get("secret", {}).get("secretName")
         secret = layout.secret_name(claims[name]) if claims[name] else earlier or layout.secret_name(f"{unique}-{name}")
@@ -174,7 +176,7 @@ def _file_system(volume: str, own: MountSettings, template: Template, read_only:
         f"--cache-size={cache_bytes}",
     ]
     paths = {"state": places.state, "secret": places.secret, "key": layout.KEY_DIR, "cache": "/tmp"}
-    return _container(
+    container = _container(
         own_name("fs", volume),
         template,
         ["sh", "-c", script, "sh", *arguments, *(["--read-only"] if read_only else [])],
@@ -184,6 +186,7 @@ def _file_system(volume: str, own: MountSettings, template: Template, read_only:
         env=[{"name": "HOME", "value": "/tmp"}],
         restartPolicy="Always",
     )
+    return template.additions.added_to(container)
 
 
 def _mounter(read_only: Mapping[str, bool], template: Template, sizing: Sizing) -> Json:

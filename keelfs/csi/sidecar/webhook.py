@@ -25,6 +25,8 @@ from keelfs.csi.sidecar import admission
 from keelfs.csi.sidecar.certificate import Certificate
 from keelfs.csi.sidecar.injection import Template
 from keelfs.csi.sidecar.tokens import Renewer
+from keelfs.metrics.endpoint import serving_in_client
+from keelfs.metrics.process import BASIC
 
 _BODY_BYTES_MAX: Final = 2 << 20
 _BODY_S: Final = 10.0
@@ -38,7 +40,7 @@ _log = get_logger(__name__)
 
 def application(api: Api, template: Template) -> Starlette:
     mutate = partial(_mutate, api, template)
-    return Starlette(routes=[Route("/mutate", mutate, methods=["POST"]), Route("/healthz", PlainTextResponse("ok\n"))])
+    return Starlette(routes=[Route("/mutate", mutate, methods=["POST"])])
 
 
 async def _mutate(api: Api, template: Template, request: Request) -> Response:
@@ -59,14 +61,14 @@ async def _body(request: Request) -> bytes:
     return bytes(body)
 
 
-async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s: int) -> None:
-    """Until SIGTERM. The port opens when the certificate is trusted. Raises ClientError."""
+async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s: int, metrics: str = "") -> None:
+    """Until SIGTERM. The port, and the address `metrics`, open when the certificate is trusted. Raises ClientError."""
     config = web_server.configure(application(api, template), None, None)
     config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     certificate = Certificate(api, config.ssl)
     await _refresh(certificate)
     with web_server.on_port(host, port) as listening:
-        async with asyncio.TaskGroup() as group:
+        async with serving_in_client(metrics, BASIC, None), asyncio.TaskGroup() as group:
             tasks = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
             await web_server.serve(config, listening, lambda: _log.info("serving", port=port))
             for task in tasks:

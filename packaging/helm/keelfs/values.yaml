@@ -52,7 +52,9 @@ meta:
 webhook:
   enabled: false
   replicas: 2
+  port: 9443  # the API server must reach it
   tokenTtl: 12h
+  sidecar: {}  # env, volumes, volumeMounts, caBundle and proxy of the sidecars; they inherit only the last two from pods
   defaults: {}  # mount settings for classes that lack them, such as mountMemoryLimit
   resources:
     requests: {cpu: 50m, memory: 128Mi}
@@ -64,6 +66,31 @@ dashboard:
   allowActions: false
   resources:
     requests: {cpu: 50m, memory: 192Mi}
+
+# S3 and WebDAV for the first volume, at the Services keelfs-s3 and keelfs-webdav.
+gateway:
+  protocols: []  # s3, webdav
+  secret: keelfs-gateway  # with keys.toml
+  clients: []  # identities of its access keys; their certificates are in /clients/NAME
+  httpsSecret: ""  # a TLS Secret; empty: plain HTTP
+  extraArgs: []  # more options of `keelfs gateway`
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+
+# For the Prometheus Operator.
+podMonitor:
+  enabled: false
+  labels: {}  # by which your Prometheus selects it
+  interval: 15s
+  cluster: main  # the label `cluster` of all series
+
+# Who may connect to the pods. Each list has peers, as in a NetworkPolicy's `from`.
+networkPolicy:
+  enabled: false
+  clients: []  # of the metadata servers, besides this namespace and the pods with sidecars
+  monitoring: []  # of the metrics; empty: anybody
+  apiServer: []  # of the webhook; empty: anybody
+  users: []  # of the gateways and the dashboard; empty: anybody
 
 # The first volume.
 volume:
@@ -114,6 +141,7 @@ mount:
   priorityClassName: keelfs-mount  # the chart creates this one. It never preempts
   mountOptions: []
   rules: []  # each with nodeLabels, and the parameters and mountOptions for such nodes
+  metrics: false  # of each mount; the metadata leader has their sums anyway
   cacheDirs: [/var/cache/keelfs]  # which `cache: hostPath:...` may name
   cacheClaims: []  # which `cache: pvc:...` may name
 

@@ -23,7 +23,7 @@ def helm(*words: str) -> subprocess.CompletedProcess[str]:
 
 def rendered(*settings: str) -> str:
     """The chart with the example's values, and with settings such as `meta.replicas=1`."""
-    done = helm("template", "keelfs", str(CHART), "--include-crds", *EXAMPLE, *(f"--set={one}" for one in settings))
+    done = helm("template", "keelfs", str(CHART), "--no-hooks", *EXAMPLE, *(f"--set={one}" for one in settings))
     assert done.returncode == 0, done.stderr
     return done.stdout
 

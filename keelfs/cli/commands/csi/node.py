@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from keelfs.base.log import configure_logs
+from keelfs.cli.commands.shared_options import MetricsOption
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.csi.node import control_groups
@@ -24,10 +25,10 @@ def node(
     kubelet_host: Annotated[str, typer.Option(help="Address of the kubelet. Default: ask the API server for pods.")] = "",
     kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
     key_dir: Annotated[Path, typer.Option(help="Directory in memory for the Secrets of mounts.")] = Path("/run/keelfs-csi"),
-    ready_file: Annotated[Path | None, typer.Option(help="Create this file once mounts can survive their pods.")] = None,
     topology_keys: Annotated[
         list[str] | None, typer.Option("--topology-key", help="Label that says where this node is. Repeat it for more.")
     ] = None,
+    metrics: MetricsOption = "",
 ) -> None:
     """Serve the CSI node service, and run a mount pod for each mount of this node."""
     own_group = control_groups.PodGroup(control_groups.ROOT, pod_uid)
@@ -42,19 +43,13 @@ def node(
     configure_logs(settings().log_level, settings().log_format, None)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
 
-    if ready_file is not None:
-        ready_file.unlink(missing_ok=True)  # of a predecessor that was killed
-
     async def run() -> None:
         async with contextlib.AsyncExitStack() as stack:
             client = Api.connect("node")
             stack.push_async_callback(client.close)
             cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
             host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster, own_group=own_group)
-            await stack.enter_async_context(running(host, topology_keys or ()))
-            if ready_file is not None:
-                ready_file.touch()
-                stack.callback(ready_file.unlink, missing_ok=True)
+            await stack.enter_async_context(running(host, topology_keys or (), metrics))
             await until_stopped()
 
     asyncio.run(run())

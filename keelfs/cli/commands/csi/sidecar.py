@@ -15,6 +15,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
+from keelfs.cli.commands.shared_options import MetricsOption
 from keelfs.config.settings import settings
 from keelfs.objects.key_source import forbid_core_dumps
 
@@ -30,11 +31,14 @@ def webhook(
     ] = None,
     token_ttl: Annotated[str, typer.Option(help="Lifetime of the sidecars' tokens, at most 24h.")] = "12h",
     where: Annotated[str, typer.Option("--listen", help="Address for the API server, host:port.")] = "0.0.0.0:9443",
+    additions: Annotated[str, typer.Option(metavar="JSON", help="More env, volumes and volumeMounts for the sidecars.")] = "{}",
+    metrics: MetricsOption = "",
 ) -> None:
     """Add sidecars that mount claims to pods, and renew their tokens."""
     from keelfs.client.volume_url import parse_address
     from keelfs.csi.api import Api
     from keelfs.csi.parameters import MountSettings
+    from keelfs.csi.pod_options import ContainerOptions
     from keelfs.csi.sidecar.injection import Template
 
     extras.require("kubernetes")
@@ -46,12 +50,17 @@ def webhook(
     address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
     if not _TTL_RANGE_S[0] <= ttl_s <= _TTL_RANGE_S[1]:
         raise ClientError("--token-ttl must be between 30s and 24h", exit_code=ExitCode.USAGE)
+    try:
+        template = Template(image, pull_policy, given.mount_attributes(), ContainerOptions.model_validate_json(additions))
+    except ValueError:
+        why = "--additions must be a JSON object with lists for env, volumes and volumeMounts"
+        raise ClientError(why, exit_code=ExitCode.USAGE) from None
 
     async def run() -> None:
         api = Api.connect("webhook")
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(api.close)
-            await serve(api, address.host, address.port, Template(image, pull_policy, given.mount_attributes()), ttl_s)
+            await serve(api, address.host, address.port, template, ttl_s, metrics)
 
     asyncio.run(run())
 

@@ -18,7 +18,7 @@ from keelfs.base.console import say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, MetricsOption, ServerArgument
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, settings_for
@@ -47,6 +47,7 @@ def dashboard(
         bool, typer.Option("--kubernetes", help="Show pods and claims, with this pod's service account or $KUBECONFIG.")
     ] = False,
     driver_namespace: Annotated[str, typer.Option(help="Namespace of the Kubernetes driver.")] = NAMESPACE,
+    metrics: MetricsOption = "",
     admin_at: AdminOption = "",
     behind: Annotated[Path | None, typer.Option("--socket", hidden=True)] = None,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
@@ -58,6 +59,8 @@ def dashboard(
     from keelfs import web_server
     from keelfs.dashboard.app import Dashboard, Options
     from keelfs.dashboard.clients import Clients
+    from keelfs.metrics.endpoint import serving_in_client
+    from keelfs.metrics.process import BASIC
 
     site, addresses = settings_for(server), server_admin_addresses(server, admin_at)
     configure_logs(site.log_level, site.log_format, None)
@@ -80,7 +83,11 @@ def dashboard(
             _announce(origin, made.logins, tls, allow_actions)
             Ready(ready_fd).tell()
 
-        asyncio.run(web_server.serve(web_server.configure(made.app, cert, key), listening, ready))
+        async def run() -> None:
+            async with serving_in_client(metrics, BASIC, None):
+                await web_server.serve(web_server.configure(made.app, cert, key), listening, ready)
+
+        asyncio.run(run())
 
 
 def _observer(namespace: str) -> Observer:

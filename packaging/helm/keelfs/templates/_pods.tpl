@@ -6,21 +6,29 @@ hold only what is their own, and "keelfs.workload" adds the rest.
 {{/* Takes (list . "COMPONENT"). Gives its options as JSON, with the CA bundle, the proxy and Azure's label spelled out. */}}
 {{- define "keelfs.options" -}}
 {{- $values := (first .).Values }}
-{{- $part := get (dict "setup" "meta") (last .) | default (last .) }}
+{{- $part := get (dict "setup" "meta" "check" "node" "s3" "gateway" "webdav" "gateway") (last .) | default (last .) }}
 {{- $own := get $values $part | default dict }}
 {{- $all := $values.pods | default dict }}
 {{- if has $part (list "node" "mount") }}{{/* They must run wherever applications run. */}}
 {{- $all = omit $all "nodeSelector" "affinity" "tolerations" "priorityClassName" }}
 {{- end }}
+{{- if eq $part "sidecar" }}{{/* It runs in the pods of other namespaces. */}}
+{{- $own = $values.webhook.sidecar | default dict }}
+{{- $all = pick $all "caBundle" "proxy" }}
+{{- end }}
 {{- $options := dict }}
 {{- range list "hostNetwork" "priorityClassName" "caBundle" }}
 {{- $_ := set $options . (get (hasKey $own . | ternary $own $all) .) }}
 {{- end }}
+{{- $_ := set $options "hostNetwork" (not (empty $options.hostNetwork)) }}
 {{- range list "podLabels" "podAnnotations" "serviceAccountAnnotations" "nodeSelector" "affinity" "proxy" }}
 {{- $_ := set $options . (mergeOverwrite (get $all . | default dict | deepCopy) (get $own . | default dict | deepCopy)) }}
 {{- end }}
 {{- if hasKey $options.serviceAccountAnnotations "azure.workload.identity/client-id" }}
 {{- $_ := set $options.podLabels "azure.workload.identity/use" "true" }}
+{{- end }}
+{{- with $options.serviceAccountAnnotations }}{{/* Only a new pod gets another identity. */}}
+{{- $_ := set $options.podAnnotations "keelfs.io/service-account" (toJson . | sha256sum | trunc 8) }}
 {{- end }}
 {{- $implied := dict "env" list }}
 {{- with $options.caBundle }}
@@ -97,15 +105,43 @@ KeelFS image. A priorityClassName in POD stays.
 {{- end }}
 
 {{/*
+Takes (list . "COMPONENT" POD), and gives the first container of POD a port for metrics and probes. Its own probes stay. The
+numbers differ, because pods with hostNetwork share them. A restart helps only a process that hangs, and a busy node makes
+any process slow, so the liveness probe waits three minutes.
+*/}}
+{{- define "keelfs.addMetrics" -}}
+{{- $pod := last . }}
+{{- with get (dict "meta" 7423 "controller" 7425 "node" 7426 "webhook" 7427 "dashboard" 7428 "s3" 7442 "webdav" 7443) (index . 1) }}
+{{- $container := first $pod.spec.containers }}
+{{- $address := dict "name" "POD_IP" "valueFrom" (dict "fieldRef" (dict "fieldPath" "status.podIP")) }}
+{{- $_ := set $container "env" (append ($container.env | default list) $address) }}
+{{- $_ = set $container "args" (append $container.args (printf "--metrics=[$(POD_IP)]:%d" .)) }}
+{{- $_ = set $container "ports" (append ($container.ports | default list) (dict "name" "metrics" "containerPort" .)) }}
+{{- $probes := dict "startupProbe" (list "/ready" 1 600) "readinessProbe" (list "/ready" 10 6) "livenessProbe" (list "/live" 30 6) }}
+{{- range $probe, $how := $probes }}
+{{- if not (hasKey $container $probe) }}
+{{- $call := dict "path" (first $how) "port" "metrics" }}
+{{- $_ = set $container $probe (dict "httpGet" $call "periodSeconds" (index $how 1) "timeoutSeconds" 10 "failureThreshold" (last $how)) }}
+{{- end }}
+{{- end }}
+{{- $_ = merge $pod (dict "metadata" (dict "annotations" (dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString .)))) }}
+{{- end }}
+{{- end }}
+
+{{/*
 Takes (list . "COMPONENT"). Gives the Deployment, StatefulSet or DaemonSet that the template "keelfs.COMPONENT" describes, with
-its name keelfs-COMPONENT, its labels, its selector and its pods' options.
+its name keelfs-COMPONENT, its labels, its selector, its probes and its pods' options.
 */}}
 {{- define "keelfs.workload" -}}
 {{- $workload := include (print "keelfs." (last .)) (first .) | fromYaml }}
 {{- with $workload.Error }}{{ fail . }}{{ end }}
 {{- $_ := set $workload "metadata" (include "keelfs.metadata" . | fromYaml) }}
 {{- $_ = set $workload.spec "selector" (dict "matchLabels" (include "keelfs.selector" . | fromYaml)) }}
+{{- include "keelfs.addMetrics" (append . $workload.spec.template) }}
 {{- include "keelfs.addOptions" (append . $workload.spec.template) }}
+{{- if and $workload.spec.template.spec.hostNetwork (eq $workload.kind "Deployment") }}{{/* The old pod may have the only free port. */}}
+{{- $_ = set $workload.spec "strategy" (dict "rollingUpdate" (dict "maxUnavailable" 1)) }}
+{{- end }}
 {{- toYaml $workload }}
 {{- end }}
 
@@ -118,4 +154,26 @@ metadata:
   {{- with (include "keelfs.options" . | fromJson).serviceAccountAnnotations }}
   annotations: {{ toJson . }}
   {{- end }}
+{{- end }}
+
+{{/* Gives JSON with the lists secret and persistentVolumeClaim: the names that the values give to mount pods. */}}
+{{- define "keelfs.namedByMounts" -}}
+{{- $options := include "keelfs.options" (list . "mount") | fromJson }}
+{{- $named := dict "secret" list "persistentVolumeClaim" .Values.mount.cacheClaims }}
+{{- $sources := list }}
+{{- range $options.env }}
+{{- $sources = append $sources (dict "secret" (.valueFrom).secretKeyRef) }}
+{{- end }}
+{{- range $options.volumes }}
+{{- with omit . "name" "hostPath" "emptyDir" "secret" "configMap" "persistentVolumeClaim" "projected" "downwardAPI" "csi" "image" }}
+{{- fail (printf "mount pods cannot have a volume of the type %s; give it only to the parts that need it, not to pods or mount" (first (keys .))) }}
+{{- end }}
+{{- $sources = concat $sources (list .) (dig "projected" "sources" list .) }}
+{{- end }}
+{{- range $source := $sources }}
+{{- range $kind := keys $named }}
+{{- with get $source $kind }}{{ $_ := set $named $kind (append (get $named $kind) (coalesce .name .secretName .claimName)) }}{{ end }}
+{{- end }}
+{{- end }}
+{{- toJson $named }}
 {{- end }}

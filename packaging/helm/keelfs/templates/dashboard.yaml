@@ -67,6 +67,9 @@ spec:
             - {name: KEELFS_TLS_CA, value: /client/ca.crt}
             - {name: KEELFS_TLS_CERT, value: /client/tls.crt}
             - {name: KEELFS_TLS_KEY, value: /client/tls.key}
+          {{- if $dashboard.httpsSecret }}
+          ports: [{name: dashboard, containerPort: 7430}]
+          {{- end }}
           resources: {{ toJson $dashboard.resources }}
           volumeMounts:
             - {name: client, mountPath: /client}

@@ -76,7 +76,7 @@ spec:
   minReadySeconds: {{ $meta.minReadySeconds }}
   template:
     metadata:
-      annotations: {kubectl.kubernetes.io/default-container: server, prometheus.io/scrape: "true", prometheus.io/port: "7423"}
+      annotations: {kubectl.kubernetes.io/default-container: server}
     spec:
       serviceAccountName: keelfs-meta
       terminationGracePeriodSeconds: 60
@@ -123,7 +123,6 @@ spec:
           args:
             - server
             - --data=/data/node
-            - --metrics=0.0.0.0:7423
             - --session-ttl={{ $meta.sessionTtl }}
             - --delete-delay={{ $meta.deleteDelay }}
             {{- range $meta.extraArgs }}
@@ -139,7 +138,6 @@ spec:
             - {name: client, containerPort: 7420}
             - {name: admin, containerPort: 7421}
             - {name: peer, containerPort: 7422}
-            - {name: metrics, containerPort: 7423}
           # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
           startupProbe:
             exec:

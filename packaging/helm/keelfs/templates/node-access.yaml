@@ -54,6 +54,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keelfs-node}
 subjects: {{ $subjects }}
 {{- end }}
 {{- if .Values.node.admissionPolicy }}
+{{- $named := include "keelfs.namedByMounts" . | fromJson }}
 ---
 # Without this, the right to create pods would give one compromised node every other node, and every Secret of this namespace.
 apiVersion: admissionregistration.k8s.io/v1
@@ -79,7 +80,7 @@ spec:
       expression: variables.spec.?affinity.?nodeAffinity.?requiredDuringSchedulingIgnoredDuringExecution.?nodeSelectorTerms.orValue([])
     - {name: containers, expression: "variables.spec.containers + variables.spec.?initContainers.orValue([])"}
     - {name: volumes, expression: "variables.spec.?volumes.orValue([])"}
-    - {name: secrets, expression: {{ concat (get $secrets .Release.Namespace) .Values.image.pullSecrets | toJson | quote }}}
+    - {name: secrets, expression: {{ concat (get $secrets .Release.Namespace) .Values.image.pullSecrets $named.secret | toJson | quote }}}
     # The API server notes which fields the caller has written, before it adds others.
     - {name: written, expression: "variables.pod.metadata.?managedFields.orValue([]).map(one, one.fieldsV1[?'f:spec'].orValue({}))"}
   validations:
@@ -107,7 +108,7 @@ spec:
       expression: >-
         variables.deletes || variables.volumes.all(one, has(one.hostPath) || has(one.emptyDir) || has(one.configMap) || has(one.secret)
         || has(one.projected) || has(one.downwardAPI) || has(one.csi) || has(one.image)
-        || one.?persistentVolumeClaim.?claimName.orValue('') in {{ toJson .Values.mount.cacheClaims }})
+        || one.?persistentVolumeClaim.?claimName.orValue('') in {{ toJson $named.persistentVolumeClaim }})
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

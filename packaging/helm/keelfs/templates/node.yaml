@@ -1,5 +1,12 @@
 {{- $settings := pick .Values.mount "mountOptions" "rules" "cacheDirs" }}
 {{- $_ := set $settings "parameters" (merge (dict) .Values.mount.parameters (dict "mountImage" (include "keelfs.image" .))) }}
+{{- $options := pick (include "keelfs.options" (list . "mount") | fromJson) "podLabels" "podAnnotations" "env" "volumes" "volumeMounts" "hostNetwork" }}
+{{- if .Values.mount.metrics }}
+{{- if $options.hostNetwork }}{{ fail "mount pods with hostNetwork would all need the same port for metrics: set mount.metrics or mount.hostNetwork to false" }}{{ end }}
+{{- $_ = set $options "metricsPort" 7424 }}
+{{- $_ = merge $options.podAnnotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7424") }}
+{{- end }}
+{{- $_ = set $settings "podOptions" $options }}
 {{- $_ = set $settings "imagePullSecrets" .Values.image.pullSecrets }}
 {{- $_ = set $settings "priorityClassName" .Values.mount.priorityClassName -}}
 apiVersion: v1
@@ -24,6 +31,8 @@ spec:
       serviceAccountName: keelfs-node
       hostPID: true  # the kernel numbers a mount's callers in the namespace of the process that has mounted
       nodeSelector: {kubernetes.io/os: linux}
+      initContainers:
+        - {{- include "keelfs.kubeletCheck" . | nindent 10 }}
       containers:
         - name: node
           image: {{ include "keelfs.image" . }}
@@ -36,7 +45,6 @@ spec:
             - --pod-uid=$(POD_UID)
             - --settings=/etc/keelfs-node/settings.json
             - --kubelet-dir={{ .Values.node.kubeletDir }}
-            - --ready-file=/dev/shm/ready
             {{- with .Values.node.kubeletPort }}
             - --kubelet-host=$(NODE_IP)
             - --kubelet-port={{ . }}
@@ -48,8 +56,6 @@ spec:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
-          startupProbe:  # until the driver has the spare descriptors, a mount dies with its pod
-            {exec: {command: [sh, -c, test -e /dev/shm/ready]}, periodSeconds: 2, timeoutSeconds: 10, failureThreshold: 300}
           securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
           resources: {{ toJson .Values.node.resources }}
           volumeMounts:
@@ -93,9 +99,9 @@ spec:
         - {name: registry, hostPath: {path: {{ .Values.node.kubeletDir }}/plugins_registry, type: Directory}}
 {{- end }}
 {{ include "keelfs.workload" (list . "node") }}
-{{- if and (contains "-gke" .Capabilities.KubeVersion.GitVersion) (hasPrefix "system-" .Values.node.priorityClassName) }}
+{{- if hasPrefix "system-" .Values.node.priorityClassName }}
 ---
-# Outside kube-system, GKE admits critical pods only if a quota covers them.
+# Outside kube-system, GKE admits critical pods only if a quota covers them. Elsewhere it has no effect.
 apiVersion: v1
 kind: ResourceQuota
 metadata:

@@ -12,7 +12,7 @@ spec:
         - setup
         - --replicas={{ $.Values.meta.replicas }}
         - --days={{ $.Values.certificates.days }}
-        {{- range $.Values.certificates.clients }}
+        {{- range concat $.Values.certificates.clients (($.Values.gateway | default dict).clients | default list) | uniq }}
         - --client={{ . }}
         {{- end }}
         {{- if $.Values.dashboard.enabled }}

@@ -52,7 +52,7 @@ metadata:
 spec:
   selector: {{- include "keelfs.selector" (list . "webhook") | nindent 4 }}
   ports:
-    - {name: https, port: 443, targetPort: https}
+    - {name: https, port: 443, targetPort: {{ $webhook.port }}}
 ---
 {{ include "keelfs.workload" (list . "webhook") }}
 {{- if gt (int $webhook.replicas) 1 }}
@@ -94,20 +94,14 @@ spec:
             - --image={{ include "keelfs.image" . }}
             - --pull-policy={{ .Values.image.pullPolicy }}
             - --token-ttl={{ $webhook.tokenTtl }}
+            - --listen=0.0.0.0:{{ $webhook.port }}
+            {{- $sidecar := pick (include "keelfs.options" (list . "sidecar") | fromJson) "env" "volumes" "volumeMounts" }}
+            - {{ print "--additions=" (toJson $sidecar | replace "$" "$$") | toJson }}
             {{- range $name, $value := $webhook.defaults }}
             - --default={{ $name }}={{ $value }}
             {{- end }}
           ports:
-            - {name: https, containerPort: 9443}
-          startupProbe:
-            httpGet: {path: /healthz, port: https, scheme: HTTPS}
-            periodSeconds: 1
-            timeoutSeconds: 5
-            failureThreshold: 300
-          livenessProbe:
-            httpGet: {path: /healthz, port: https, scheme: HTTPS}
-            timeoutSeconds: 10
-            failureThreshold: 6
+            - {name: webhook, containerPort: {{ $webhook.port }}}
           lifecycle:
             preStop: {exec: {command: [sleep, "3"]}}  # until the API servers have stopped calling this pod
           resources: {{ toJson $webhook.resources }}

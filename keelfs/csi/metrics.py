@@ -1,0 +1,28 @@
+"""The metrics of the CSI plugins. docs/reference/metrics.md lists them."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.process import BASIC
+from keelfs.protos.latency import Durations
+
+
+@dataclass(frozen=True, slots=True)
+class Calls:
+    counts: Counter[tuple[str, str]] = field(default_factory=Counter)  # by call and status code
+    durations: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))  # by call
+
+    def add(self, call: str, code: str, seconds: float) -> None:
+        self.counts[call, code] += 1
+        self.durations[call].observe(seconds)
+
+
+_ROWS: Final[tuple[Metric[Calls], ...]] = (
+    Metric("keelfs_csi_calls_total", "counter", "CSI calls that have ended.", lambda it: it.counts, ("call", "code")),
+    Metric("keelfs_csi_call_duration_seconds", "histogram", "Time to answer a CSI call.", lambda it: it.durations, ("call",)),
+)
+PLUGIN: Final[tuple[Group[Calls, Any], ...]] = (Group(lambda calls: calls, _ROWS), *BASIC)

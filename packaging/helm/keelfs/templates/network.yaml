@@ -1,0 +1,41 @@
+{{- /* Who may connect to the pods. Where they connect to is not limited: the store and the API server may be anywhere. */}}
+{{- $policy := .Values.networkPolicy | default dict }}
+{{- if $policy.enabled }}
+{{- $parts := dict "matchLabels" (dict "app.kubernetes.io/name" "keelfs") }}
+{{- $mounts := dict "matchExpressions" (list (dict "key" "keelfs.io/mount" "operator" "Exists")) }}
+{{- $meta := dict "matchLabels" (include "keelfs.selector" (list . "meta") | fromYaml) }}
+{{- $clients := prepend $policy.clients (dict "podSelector" dict) }}
+{{- if .Values.webhook.enabled }}
+{{- $clients = append $clients (dict "namespaceSelector" dict "podSelector" (dict "matchLabels" (dict "keelfs.io/injected" "true"))) }}
+{{- end }}
+{{- range list "controller" "node" "mount" "webhook" "dashboard" "gateway" }}
+{{- if and $.Values.meta.enabled (include "keelfs.options" (list $ .) | fromJson).hostNetwork (not (toJson $policy.clients | contains "ipBlock")) }}
+{{- fail (printf "the pods of %s have hostNetwork, so the NetworkPolicy would keep them from the metadata servers: add the nodes' addresses to networkPolicy.clients, as an ipBlock" .) }}
+{{- end }}
+{{- end }}
+{{- $metrics := dict "from" $policy.monitoring "ports" (list (dict "port" "metrics")) }}
+{{- /* A rule applies only to the pods that have a port with its name. */}}
+{{- $ofParts := list $metrics
+  (dict "from" $clients "ports" (list (dict "port" "client") (dict "port" "admin")))
+  (dict "from" (list (dict "podSelector" $meta)) "ports" (list (dict "port" "peer")))
+  (dict "from" $policy.apiServer "ports" (list (dict "port" "webhook")))
+  (dict "from" $policy.users "ports" (list (dict "port" "gateway") (dict "port" "dashboard"))) }}
+{{- /* The members of a cache group listen on any port. */}}
+{{- $ofMounts := list $metrics (dict "from" $clients) }}
+{{- range $name, $spec := dict "keelfs" (list $parts $ofParts) "keelfs-mount" (list $mounts $ofMounts) }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list $ "network") | nindent 4 }}
+spec:
+  podSelector: {{ toJson (first $spec) }}
+  policyTypes: [Ingress]
+  ingress:
+    {{- range last $spec }}
+    - {{ empty .from | ternary (omit . "from") . | toJson }}
+    {{- end }}
+{{- end }}
+{{- end }}
