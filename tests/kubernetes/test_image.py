@@ -40,7 +40,7 @@ def test_the_image_has_the_libraries_that_the_tests_use() -> None:
 def test_the_lock_has_wheels_for_each_platform_of_the_image(machine_name: str, tmp_path: Path) -> None:
     """The image has no compiler. It has Debian 12's Python and glibc. This asks the package index."""
     platform = ("--python-version=3.11", f"--python-platform={machine_name}-manylinux_2_36", "--only-binary=:all:")
-    locked = ("--no-deps", "--require-hashes", f"--requirements={_LOCK}")
+    locked = ("--no-deps", "--require-hashes", f"--requirements={_LOCK}", "--no-binary=pysyncobj")  # it is pure Python
     run(Path(sys.executable).with_name("uv"), "pip", "install", "--dry-run", f"--target={tmp_path}", *platform, *locked)
 
 

@@ -1,4 +1,4 @@
-{{- $protocols := (.Values.gateway | default dict).protocols }}
+{{- $protocols := .Values.gateway.protocols }}
 {{- if $protocols }}
 {{ include "keelfs.serviceAccount" (list . "gateway") }}
 automountServiceAccountToken: false

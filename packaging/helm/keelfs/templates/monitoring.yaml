@@ -1,4 +1,4 @@
-{{- $monitor := .Values.podMonitor | default dict }}
+{{- $monitor := .Values.podMonitor }}
 {{- if $monitor.enabled }}
 {{- $parts := dict "matchLabels" (dict "app.kubernetes.io/name" "keelfs") }}
 {{- $mounts := dict "matchExpressions" (list (dict "key" "keelfs.io/mount" "operator" "Exists")) }}

@@ -1,5 +1,5 @@
 {{- /* Who may connect to the pods. Where they connect to is not limited: the store and the API server may be anywhere. */}}
-{{- $policy := .Values.networkPolicy | default dict }}
+{{- $policy := .Values.networkPolicy }}
 {{- if $policy.enabled }}
 {{- $parts := dict "matchLabels" (dict "app.kubernetes.io/name" "keelfs") }}
 {{- $mounts := dict "matchExpressions" (list (dict "key" "keelfs.io/mount" "operator" "Exists")) }}

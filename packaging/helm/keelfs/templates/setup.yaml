@@ -12,7 +12,7 @@ spec:
         - setup
         - --replicas={{ $.Values.meta.replicas }}
         - --days={{ $.Values.certificates.days }}
-        {{- range concat $.Values.certificates.clients (($.Values.gateway | default dict).clients | default list) | uniq }}
+        {{- range concat $.Values.certificates.clients $.Values.gateway.clients | uniq }}
         - --client={{ . }}
         {{- end }}
         {{- if $.Values.dashboard.enabled }}

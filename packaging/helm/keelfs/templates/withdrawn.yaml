@@ -1,4 +1,5 @@
-{{- /* Values of earlier versions, and what to do instead. The schema admits them, so that this message appears. */}}
+{{- /* Values of earlier versions, and what to do instead. The schema admits them, so that this message appears.
+Helm renders the last file name first, so it does before --reuse-values makes another template miss a new value. */}}
 {{- $advice := dict
   "controller.builtin" "the chart always runs the standard CSI sidecars"
   "controller.extraContainers" "the chart runs the standard CSI sidecars itself; configure them below sidecars"
