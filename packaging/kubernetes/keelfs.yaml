@@ -12,6 +12,33 @@ metadata:
     app.kubernetes.io/instance: keelfs
 description: The metadata servers of KeelFS. Every pod with a KeelFS claim waits while most of them are down.
 value: 1000000000  # the highest below the system's classes
+preemptionPolicy: Never  # or an upgrade could end applications
+---
+# Source: keelfs/templates/placeholder.yaml
+# These pods get the next free slot of their node before any application, and end none.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: keelfs-mount
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: mount
+    app.kubernetes.io/instance: keelfs
+value: 1000000000
+preemptionPolicy: Never
+---
+# Source: keelfs/templates/placeholder.yaml
+# These pods get the next free slot of their node before any application, and end none.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: keelfs-placeholder
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: placeholder
+    app.kubernetes.io/instance: keelfs
+value: 999999999
+preemptionPolicy: Never
 ---
 # Source: keelfs/templates/node.yaml
 # Outside kube-system, GKE admits critical pods only if a quota covers them. Elsewhere it has no effect.
@@ -138,7 +165,7 @@ data:
         "volumeMounts": [],
         "volumes": []
       },
-      "priorityClassName": "system-node-critical",
+      "priorityClassName": "keelfs-mount",
       "rules": []
     }
 ---
@@ -254,7 +281,7 @@ metadata:
     app.kubernetes.io/instance: keelfs
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: ["keelfs-csi"], verbs: [get]}
-  - {apiGroups: [""], resources: [pods], verbs: [create, delete, list]}  # list: only while the kubelet does not answer
+  - {apiGroups: [""], resources: [pods], verbs: [create, delete, get, list]}  # list: only while the kubelet does not answer
 ---
 # Source: keelfs/templates/setup.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -427,6 +454,7 @@ spec:
         - csi
         - node
         - --node=$(NODE)
+        - --pod-uid=$(POD_UID)
         - --settings=/etc/keelfs-node/settings.json
         - --kubelet-dir=/var/lib/kubelet
         - --kubelet-host=$(NODE_IP)
@@ -437,6 +465,10 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: spec.nodeName
+        - name: POD_UID
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.uid
         - name: NODE_IP
           valueFrom:
             fieldRef:
@@ -467,8 +499,8 @@ spec:
           timeoutSeconds: 10
         resources:
           requests:
-            cpu: 10m
-            memory: 128Mi
+            cpu: 5m
+            memory: 104Mi
         securityContext:
           privileged: true
           readOnlyRootFilesystem: true
@@ -546,8 +578,8 @@ spec:
         name: check
         resources:
           requests:
-            cpu: 10m
-            memory: 128Mi
+            cpu: 5m
+            memory: 104Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -596,6 +628,52 @@ spec:
   updateStrategy:
     rollingUpdate:
       maxUnavailable: 10%
+---
+# Source: keelfs/templates/placeholder.yaml
+# The node plugin deletes its node's pod when a mount pod does not fit. The template names no version of KeelFS, because an
+# update would give up the slot just when the mounts need it.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: keelfs-placeholder
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: placeholder
+    app.kubernetes.io/instance: keelfs
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: keelfs
+      app.kubernetes.io/component: placeholder
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 100%}
+  template:
+    metadata:
+      labels: {"app.kubernetes.io/component":"placeholder","app.kubernetes.io/instance":"keelfs","app.kubernetes.io/name":"keelfs"}
+      annotations: {}
+    spec:
+      priorityClassName: keelfs-placeholder
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      affinity: {}
+      tolerations: [{"operator":"Exists"}]
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 0
+      imagePullSecrets: []
+      containers:
+        - name: placeholder
+          image: registry.k8s.io/pause:3.10
+          resources: {"requests":{"cpu":"250m","memory":"256Mi"}}
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+
 ---
 # Source: keelfs/templates/controller.yaml
 apiVersion: apps/v1
@@ -1173,38 +1251,45 @@ spec:
   matchConditions:
     - name: node-plugin
       expression: request.userInfo.username == 'system:serviceaccount:keelfs:keelfs-node'
+  # The policy sees a pod after service accounts and webhooks have changed it. So it forbids only what gives access.
   variables:
     - {name: deletes, expression: "request.operation == 'DELETE'"}
-    - {name: pod, expression: "request.operation == 'DELETE' ? oldObject : object"}
+    - {name: pod, expression: "dyn(request.operation == 'DELETE' ? oldObject : object)"}
+    - {name: spec, expression: variables.pod.spec}
+    - {name: node, expression: "request.userInfo.extra['authentication.kubernetes.io/node-name']"}
+    - name: terms
+      expression: variables.spec.?affinity.?nodeAffinity.?requiredDuringSchedulingIgnoredDuringExecution.?nodeSelectorTerms.orValue([])
+    - {name: containers, expression: "variables.spec.containers + variables.spec.?initContainers.orValue([])"}
+    - {name: volumes, expression: "variables.spec.?volumes.orValue([])"}
+    - {name: secrets, expression: "[\"keelfs-csi\"]"}
+    # The API server notes which fields the caller has written, before it adds others.
+    - {name: written, expression: "variables.pod.metadata.?managedFields.orValue([]).map(one, one.fieldsV1[?'f:spec'].orValue({}))"}
   validations:
     - message: the CSI node plugin may create and delete only mount pods of its own node
       expression: >-
-        [variables.pod.spec.?nodeName.orValue('')] == request.userInfo.extra['authentication.kubernetes.io/node-name']
-        && variables.pod.metadata.name.startsWith('keelfs-mount-')
-    - message: a mount pod cannot have the labels that Services select
+        (has(variables.spec.nodeName) ? [variables.spec.nodeName] == variables.node : size(variables.terms) > 0
+        && variables.terms.all(term, term.?matchFields.orValue([]).exists(one, one.operator == 'In' && one.values == variables.node)))
+        && (variables.pod.metadata.name.startsWith('keelfs-mount-')
+        || variables.deletes && variables.pod.metadata.name.startsWith('keelfs-placeholder-'))
+    - message: a mount pod cannot have the label app.kubernetes.io/name=keelfs, which Services select
+      expression: variables.deletes || variables.pod.metadata.?labels[?'app.kubernetes.io/name'].orValue('') != 'keelfs'
+    - message: a mount pod has the service account keelfs-mount, and claims no devices
+      expression: variables.deletes || (variables.spec.serviceAccountName == 'keelfs-mount' && !has(variables.spec.resourceClaims))
+    - message: a mount pod can use only the Secrets in the chart's values node.secrets and image.pullSecrets; list the one that it needs
       expression: >-
-        variables.deletes || !('app.kubernetes.io/component' in object.metadata.?labels.orValue({}))
-    - message: a mount pod has one container, and the service account keelfs-mount
+        variables.deletes || (variables.containers.all(one,
+        one.?envFrom.orValue([]).all(from, !has(from.secretRef) || from.secretRef.name in variables.secrets)
+        && one.?env.orValue([]).all(variable, !variable.?valueFrom.?secretKeyRef.hasValue() || variable.valueFrom.secretKeyRef.name in variables.secrets))
+        && variables.volumes.all(one, (!has(one.secret) || one.secret.secretName in variables.secrets)
+        && one.?projected.?sources.orValue([]).all(from, !has(from.secret) || from.secret.name in variables.secrets)
+        && !one.?csi.?nodePublishSecretRef.hasValue())
+        && variables.spec.?imagePullSecrets.orValue([]).all(one, one.name in variables.secrets || size(variables.written) > 0
+        && variables.written.all(fields, !(('k:{"name":"' + one.name + '"}') in fields[?'f:imagePullSecrets'].orValue({})))))
+    - message: a mount pod can use no storage but the node's, and the claims in the chart's value mount.cacheClaims
       expression: >-
-        variables.deletes || (object.spec.serviceAccountName == 'keelfs-mount' && size(object.spec.containers) == 1
-        && !has(object.spec.initContainers) && !has(object.spec.resourceClaims))
-    - message: a mount pod cannot refer to Secrets or ConfigMaps, except those in the chart's values
-      expression: >-
-        variables.deletes || (
-        object.spec.containers.all(one, !has(one.envFrom) && one.?env.orValue([]).all(variable, !has(variable.valueFrom)
-        || has(variable.valueFrom.fieldRef) || has(variable.valueFrom.resourceFieldRef)
-        || variable.valueFrom.?secretKeyRef.?name.orValue('') in []
-        || variable.valueFrom.?configMapKeyRef.?name.orValue('') in []))
-        && object.spec.?imagePullSecrets.orValue([]).all(one, one.name in []))
-    - message: a mount pod has only hostPath and emptyDir volumes, its own tokens, and the volumes in the chart's values
-      expression: >-
-        variables.deletes || object.spec.?volumes.orValue([]).all(one, has(one.hostPath) || has(one.emptyDir)
-        || one.?persistentVolumeClaim.?claimName.orValue('') in []
-        || one.?secret.?secretName.orValue('') in []
-        || one.?configMap.?name.orValue('') in []
-        || has(one.projected) && one.projected.sources.all(source, has(source.serviceAccountToken) || has(source.downwardAPI)
-        || source.?secret.?name.orValue('') in []
-        || source.?configMap.?name.orValue('') in []))
+        variables.deletes || variables.volumes.all(one, has(one.hostPath) || has(one.emptyDir) || has(one.configMap) || has(one.secret)
+        || has(one.projected) || has(one.downwardAPI) || has(one.csi) || has(one.image)
+        || one.?persistentVolumeClaim.?claimName.orValue('') in [])
 ---
 # Source: keelfs/templates/node-access.yaml
 apiVersion: admissionregistration.k8s.io/v1
