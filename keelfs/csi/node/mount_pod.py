@@ -35,9 +35,7 @@ _STORING_S: Final = 60
 _LEAVE: Final = f"echo ${NAME_VARIABLE} >>{_STATE}/{LEAVING}; sleep {_LEAVING_S}"
 _OWN_NAME: Final = {"name": NAME_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
 
-OUT_OF_MEMORY: Final = (
-    "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower the option buffer_size"
-)
+OUT_OF_MEMORY: Final = "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower buffer_size"
 _CONTAINER: Final = "mount"
 _PULL: Final = "check mountImage and the chart's imagePullSecrets"
 _FULL: Final = "delete a pod on this node, lower the mount's requests, or let claims share mounts with mountSharing"
