@@ -88,9 +88,11 @@ async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_an
     node.has_placeholder = False
     await node.run(2)
     waiting = list(node.pods)
-    await node.run(40)
+    await node.run(3600)
     assert "does not fit on its node (0/2 nodes are available: 1 Too many pods); delete a pod" in node.reconciler.trouble
-    assert (list(node.pods), node.asked) == (waiting, 3)
+    assert node.reconciler.waits_for_node  # so a mount that ends keeps its unsynced data
+    assert list(node.pods) == waiting
+    assert 3 < node.asked < 10
 
 
 async def test_a_crashed_pod_keeps_its_slot_until_its_successor_serves(node: FullNode) -> None:

@@ -6,7 +6,7 @@ import contextlib
 import json
 import statistics
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import pytest
@@ -108,7 +108,9 @@ def _free_millicores(release: Release) -> int:
 
 
 @contextlib.contextmanager
-def _at_most(release: Release, pods: int) -> Iterator[None]:
+def _at_most(release: Release, pods: int) -> Iterator[Callable[[int], int]]:
+    """Sets the node's maxPods, and gives a function that changes it."""
+
     def limit(count: int) -> int:
         node = release.cluster.nodes[_NODE]
         settings = json.loads((node.disk / "kubelet.json").read_text())
@@ -120,7 +122,7 @@ def _at_most(release: Release, pods: int) -> Iterator[None]:
 
     usual = limit(pods)
     try:
-        yield
+        yield limit
     finally:
         limit(usual)
 
@@ -134,7 +136,7 @@ def test_no_application_ends_on_a_node_without_free_slots_and_cpu(release: Relea
     namespace.pod("hog", node=_NODE, containers=[hog])
     namespace.pod("idle", node=_NODE)
     namespace.wait_ready("writer", "hog", "idle")
-    mount, applications = ClaimMount.of(release, namespace, "old", _NODE), ["writer", "hog", "idle"]
+    mount = ClaimMount.of(release, namespace, "old", _NODE)
 
     @contextlib.contextmanager
     def takeover(image: str = "") -> Iterator[None]:
@@ -148,28 +150,29 @@ def test_no_application_ends_on_a_node_without_free_slots_and_cpu(release: Relea
         eventually(lambda: len(mount.pods()) == 1 and all(map(is_ready, _running(release))), "one mount pod")
         release.wait()
 
-    with _at_most(release, len(_running(release))):
-        with takeover():
-            release.namespace.delete("pod", mount.serving()["metadata"]["name"], wait=False)
-        await_full()
-        try:
+    try:
+        with _at_most(release, len(_running(release))) as limit:
+            with takeover():
+                release.namespace.delete("pod", mount.serving()["metadata"]["name"], wait=False)
+            await_full()
             with takeover(KEELFS_NEXT):
                 release.install({"image": {"tag": KEELFS_NEXT.rpartition(":")[2]}})
             await_full()
 
-            namespace.delete("pod", "idle")
+            limit(len(_running(release)) + 1)
             namespace.pod("last", "new", node=_NODE)  # it takes the free slot, and its mount pod takes the placeholder's
             namespace.wait_ready("last")
-            applications[-1] = "last"
             assert not release.namespace.list("pod", _PLACEHOLDERS, f"spec.nodeName={_NODE}")
+            release.namespace.kubectl("rollout", "restart", "daemonset/keelfs-node")
+            release.wait(but="keelfs-placeholder")
             for _ in range(2):  # the kubelet backs off from the second crash
                 with takeover():
                     mount.kill(holder=True)
-            assert all(is_ready(namespace.get("pod", name)) for name in applications)
+            assert all(is_ready(namespace.get("pod", name)) for name in ("writer", "hog", "idle", "last"))
             assert not [event for event in release.cluster.namespace().events() if event.startswith("Preempt")]
-        finally:
-            namespace.kubectl("delete", "pods", "--all", "--wait=false")
-    release.install()
+    finally:
+        namespace.kubectl("delete", "pods", "--all", "--wait=false")
+        release.install()
 
 
 def test_mounts_outlive_a_node_that_registers_again(release: Release, namespace: Namespace) -> None:

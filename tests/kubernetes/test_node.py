@@ -90,6 +90,12 @@ def _check_that_a_node_is_confined(release: Release, mount_pod: Json) -> None:
     for number, fields in enumerate(([{}], [forged | {"fieldsV1": {"f:spec": {}}}], [forged | {"operation": "wrong"}])):
         attempts.append(creation(f"hidden{number}", imagePullSecrets=[loot]))
         attempts[-1]["metadata"]["managedFields"] = fields
+    # The API server merges the oldest of more than ten entries into one with this name, and thereby drops the caller's.
+    crowd = [forged | {"manager": f"m{n}", "time": f"{2100 if n else 2000}-01-01T00:00:00Z"} for n in range(10)]
+    crowded = creation("crowded", imagePullSecrets=[loot])
+    crowded["metadata"]["managedFields"] = [one | {"fieldsV1": {"f:spec": {"f:hostname": {}}}} for one in crowd]
+    words = "create", "--dry-run=server", "--validate=false", "--filename=-"
+    assert "only the Secrets" in refusal(*words, "--field-manager=ancient-changes", stdin=json.dumps(crowded))
     # What the webhooks of service meshes, monitoring agents and workload identities add.
     added = creation(
         "changed",
@@ -99,7 +105,7 @@ def _check_that_a_node_is_confined(release: Release, mount_pod: Json) -> None:
         volumes=[*volumes, {"name": "identity", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}],
     )
     listed = json.dumps({"apiVersion": "v1", "kind": "List", "items": [creation("allowed"), added, *attempts]})
-    said = refusal("create", "--dry-run=server", "--validate=false", "--filename=-", stdin=listed)
+    said = refusal(*words, stdin=listed)
     assert said.count("ValidatingAdmissionPolicy") == len(attempts), said
     assert not [name for name in ("allowed", "changed") if f"keelfs-mount-{name}" in said], said
     assert "its own node" in refusal("delete", "--dry-run=server", "--wait=false", "pod", "keelfs-meta-0")

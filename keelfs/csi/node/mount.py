@@ -257,7 +257,7 @@ class Mount:
     async def _end(self) -> bool:
         """Unmount while a pod serves, and wait until it has stored everything. Returns whether all is done."""
         has_holder, state = self._state.has_holder(), self._state.status().state
-        if has_holder and state is State.SERVING:
+        if (has_holder and state is State.SERVING) or self._pods.waits_for_node:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
         may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue

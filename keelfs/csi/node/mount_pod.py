@@ -189,6 +189,11 @@ def unschedulable(pod: Json) -> str:
     return next((one.get("message", "no reason given") for one in conditions if one.get("reason") == "Unschedulable"), "")
 
 
+def waits_for_node(pod: Json) -> bool:
+    """Whether the scheduler or the kubelet has refused the pod for lack of resources."""
+    return bool(unschedulable(pod)) or pod.get("status", {}).get("reason", "").startswith(("Evicted", "OutOf"))
+
+
 def trouble(pod: Json) -> str:
     """Why the pod does not run or has restarted, and what to do; empty if its status shows no failure."""
     if why := unschedulable(pod):

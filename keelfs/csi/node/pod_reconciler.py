@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 #: A container whose process is stuck in the kernel cannot restart, and its status does not show that.
 _RESTART_S: Final = 5.0
 _LOOK_MAX_S: Final = 10.0
-#: While the scheduler backs off from our pod, for up to 10 s, the placeholder's successor would get the free slot.
-_PLACEHOLDER_AGAIN_S: Final = 15.0
+_UPGRADE_LOOK_MAX_S: Final = 300.0  # while an older pod serves
+#: Between deletions of the placeholder. The scheduler backs off from our pod for up to 10 s, and then gives the slot to another.
+_PLACEHOLDER_RETRY: Final = RetryPolicy(30.0, 3600.0)
 _RETRY: Final = RetryPolicy(1.0, 30.0)  # between pods that never serve
 _UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod serves: each attempt makes programs wait
 
@@ -46,10 +47,11 @@ class PodReconciler:
         self._state = state
         self._save = save
         self._held_s = time.monotonic()  # when the newest pod last held the mount, or was created
-        self._exists = True
-        self._failures = self._oom_kills = 0
+        self._exists, self._waits_for_node = True, False
+        self._failures = self._slots_freed = 0
         self._look_s = self._created_s = self._placeholder_s = 0.0
         self._group: PodGroup | None = PodGroup(host.cgroup_root, record.pod_uid)  # None: the node has none that we know
+        self._oom_kills: int | None = None  # until the first look: a predecessor has reported earlier ones
 
     async def reconcile(self, wanted: Json, wanted_digest: str) -> None:
         """Take one step towards a pod like `wanted` that serves the mount. While one does, this makes no request."""
@@ -65,11 +67,16 @@ class PodReconciler:
         stays = record.pod and self._exists and not self._state.is_leaving(record.pod)
         if wanted_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
             self._failures, self.trouble = 0, ""
-        elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod)):
+        elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod, is_served=bool(holder))):
             return
         if await self._replace(wanted, wanted_digest, holder):
             # The last holder stays even if it is dead. If the node has no slot for the new pod, the kubelet restarts that one.
             await self._delete([name for name in record.earlier_pods if name != status.holder])
+
+    @property
+    def waits_for_node(self) -> bool:
+        """Whether the newest pod does not run because the node is full or under pressure. That passes."""
+        return self._waits_for_node and bool(self.trouble)
 
     async def end(self) -> None:
         """Delete all pods. The next `reconcile` creates one."""
@@ -88,26 +95,28 @@ class PodReconciler:
             self._group = None
             return
         before, self._oom_kills = self._oom_kills, self._group.oom_kills()
-        if self._oom_kills > before:
+        if before is not None and self._oom_kills > before:
             self.trouble = mount_pod.OUT_OF_MEMORY
 
-    async def _is_lost(self, *, has_held: bool) -> bool:
+    async def _is_lost(self, *, has_held: bool, is_served: bool) -> bool:
         waited_s = time.monotonic() - self._held_s
         is_stuck = has_held and waited_s > _RESTART_S
         if time.monotonic() < self._look_s or waited_s < 1:
             return is_stuck
-        self._look_s = time.monotonic() + min(_LOOK_MAX_S, max(1.0, waited_s / 10))
+        self._look_s = time.monotonic() + min(_UPGRADE_LOOK_MAX_S if is_served else _LOOK_MAX_S, max(1.0, waited_s / 10))
         pod = await self._host.cluster.mount_pod(self._record.pod)
         if pod is None:
             return True
         if not (mount_pod.unschedulable(pod) and await self._free_a_slot()):
             self.trouble = mount_pod.trouble(pod) or self.trouble
+        self._waits_for_node = mount_pod.waits_for_node(pod)
         return is_stuck or mount_pod.needs_replacement(pod)
 
     async def _free_a_slot(self) -> bool:
         if time.monotonic() < self._placeholder_s:
             return False
-        self._placeholder_s = time.monotonic() + _PLACEHOLDER_AGAIN_S
+        self._slots_freed += 1
+        self._placeholder_s = time.monotonic() + _PLACEHOLDER_RETRY.delay_s(self._slots_freed)
         return await self._host.cluster.delete_placeholder()
 
     async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> bool:
@@ -130,7 +139,8 @@ class PodReconciler:
             self.trouble = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
             return False
         _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.trouble)
-        self._exists, self._held_s, self._look_s, self._placeholder_s = True, time.monotonic(), 0.0, 0.0
+        self._exists, self._held_s = True, time.monotonic()
+        self._look_s = self._placeholder_s = self._slots_freed = 0
         self._group, self._oom_kills = PodGroup(self._host.cgroup_root, record.pod_uid), 0
         self._save()
         return True

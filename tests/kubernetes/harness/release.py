@@ -46,10 +46,14 @@ class Release:
         )
         self.wait()
 
-    def wait(self) -> None:
+    def wait(self, but: str = "") -> None:
         """Until every Job has succeeded, and all pods of the other workloads are up to date and ready."""
         for kind, done in _DONE.items():
-            eventually(lambda: all(map(done, self.namespace.list(kind))), f"each {kind} of the release", 2 * LIMIT_S)  # noqa: B023
+            eventually(
+                lambda: all(done(one) for one in self.namespace.list(kind) if one["metadata"]["name"] != but),
+                f"each {kind} of the release",
+                2 * LIMIT_S,
+            )  # noqa: B023
 
     def restart(self, *workloads: str) -> None:
         """Replace the pods of workloads such as `daemonset/keelfs-node`, one by one."""

@@ -31,7 +31,9 @@ spec:
     spec:
       priorityClassName: keelfs-placeholder
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $node.nodeSelector | toJson }}
-      affinity: {{ toJson $node.affinity }}
+      # Otherwise it would take the slot of a node plugin that is being replaced, and the new one would preempt an application.
+      {{- $beside := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "keelfs.selector" (list . "node") | fromYaml)) }}
+      affinity: {{ merge (dict "podAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $beside))) $node.affinity | toJson }}
       tolerations: {{ toJson $node.tolerations }}
       automountServiceAccountToken: false
       enableServiceLinks: false
