@@ -95,6 +95,7 @@ def test_without_the_right_to_a_namespace_it_says_so_and_goes_on(tmp_path: Path)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.sampled(2)
 def test_an_interrupt_ends_what_was_started(
     suite: Callable[..., subprocess.Popen[str]], tmp_path: Path, number: signal.Signals
 ) -> None:

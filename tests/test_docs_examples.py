@@ -30,7 +30,6 @@ _TIMEOUT_S = 240
 _S3_PORT = 9000
 #: Here each command loads the installed program. Elsewhere the zygote forks it, which saves half a second each time.
 _UNFORKED = (
-    "README.md",
     "docs/guides/mount-at-boot.md",  # links to the installed program
 )
 
@@ -112,11 +111,15 @@ def script_of(blocks: list[Block]) -> str:
     return "".join(parts).replace("https://s3.example.org", f"http://127.0.0.1:{_S3_PORT}")
 
 
+def marks_of(document: str) -> list[pytest.MarkDecorator]:
+    """`make test` follows the guides for users and operators, and the soak also the examples that explain concepts."""
+    marks = {"docs/concepts/": pytest.mark.soak, "docs/concepts/leases.md": pytest.mark.leases}
+    return [mark for start, mark in marks.items() if document.startswith(start)]
+
+
 @pytest.mark.fuse
 @pytest.mark.timeout(_TIMEOUT_S + 30)
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.leases if name == "docs/concepts/leases.md" else ()) for name in documents()]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=marks_of(name)) for name in documents()])
 def test_a_reader_can_follow(name: str, tmp_path: Path) -> None:
     blocks = documents()[name]
     (tmp_path / "home").mkdir()

@@ -98,6 +98,7 @@ def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(sc
     assert (scene.shared / "a/log").read_bytes() == b"ab"
 
 
+@pytest.mark.soak
 def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_containers(scene: Scene) -> None:
     target = scene.use()
     scene.call("PublishVolume", "a", "p2", readonly=True)

@@ -38,6 +38,7 @@ def no_refusal(team):
     assert refusals(team) == before, "a false alarm in the audit"
 
 
+@pytest.mark.soak
 def test_pyarrow_and_safetensors_agree_with_a_mount(team):
     with no_refusal(team):
         team.exchange("pyarrow", "safetensors")

@@ -89,6 +89,7 @@ def test_there_are_cases_enough() -> None:
 
 
 @pytest.mark.parametrize("group", GROUPS)
+@pytest.mark.sampled(2)
 def test_the_same_as_on_a_local_file_system(here: Path, local: Path, group: str) -> None:
     compare(here, local, group)
 

@@ -229,6 +229,7 @@ GIT = "git -c user.name=t -c user.email=t@localhost -c core.checkStat=default"
 
 
 @needs("git")
+@pytest.mark.soak
 def test_git_works_from_two_mounts_in_turn(sides: tuple[Path, Path]) -> None:
     a, b = sides
     sh("git init -q -b main repo", a)

@@ -122,6 +122,7 @@ def test_a_c_project_configures_and_builds(here: Path) -> None:
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])
 @pytest.mark.parametrize("rows", [15, pytest.param(40, marks=pytest.mark.soak)])
+@pytest.mark.sampled(2)
 def test_sqlite_with_four_writers(here: Path, mode: str, rows: int) -> None:
     path = here / "data.db"
     writers = 4
@@ -170,6 +171,7 @@ FIO = {
 
 @needs("fio")
 @pytest.mark.parametrize("how", FIO)
+@pytest.mark.sampled(2)
 def test_fio_verifies_its_data(here: Path, how: str) -> None:
     options = "--name=v --filename=data --verify=crc32c --do_verify=1 --verify_fatal=1 --verify_backlog=0 --randseed=7"
     engine = "" if "ioengine" in FIO[how] else "--ioengine=psync"
@@ -211,6 +213,7 @@ def test_dd_changes_the_middle_only(here: Path) -> None:
     assert (here / "file").read_bytes() == content
 
 
+@pytest.mark.soak
 def test_find_sees_the_whole_tree(here: Path, source_tree: Path) -> None:
     sh('cp -a "$S" copy', here, S=str(source_tree))
     listing = 'find . -printf "%P %y %m %n %U %G %l\\n" | sort'

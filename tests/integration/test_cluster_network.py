@@ -129,6 +129,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_tells_nothing_old(net: Network
 
 
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears-nobody", "is-not-heard"])
+@pytest.mark.sampled(2)
 def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkCluster, deaf: bool) -> None:
     old = net.leader()
     with SteadyWriter(mountpoint(net) / f"one-way-{deaf}") as writer:
@@ -144,6 +145,7 @@ def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkC
     assert gap <= 2 * GAP_S  # the old leader has to notice by itself first, when all hear it
 
 
+@pytest.mark.soak
 def test_a_follower_that_misses_only_the_leader_causes_no_election(net: NetworkCluster) -> None:
     leader = net.leader()
     away = others(net, leader)[0]

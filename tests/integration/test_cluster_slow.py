@@ -128,6 +128,7 @@ async def fill(cluster: Cluster, entries: int) -> None:
     await client.close()
 
 
+@pytest.mark.soak
 def test_a_follower_catches_up_under_load(home: Path) -> None:
     away(home, 1_000)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from keelfs.client.volume_url import VolumeUrl
 from tests.cluster import Cluster
 from tests.integration.test_many_inodes import PER_DIRECTORY, make_files
@@ -17,6 +19,7 @@ def inodes(cluster: Cluster) -> int:
         return int(volume.inodes_used + volume.trash_inodes)
 
 
+@pytest.mark.soak
 def test_the_next_leader_goes_on_removing_a_tree(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()

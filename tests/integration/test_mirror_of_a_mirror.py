@@ -8,6 +8,8 @@ import random
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration.test_mirror_store import sums
 from tests.waiting import wait_for
@@ -18,6 +20,7 @@ def status(mirror: Cluster) -> dict[str, object]:
     return found
 
 
+@pytest.mark.soak
 def test_a_third_site_with_the_data_of_one_directory(home: Path) -> None:
     chance = random.Random(5)
     with Cluster(home) as cluster, ExitStack() as stack:

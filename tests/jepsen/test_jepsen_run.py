@@ -28,6 +28,7 @@ def command(home: Path, *words: object) -> Sequence[str]:
     return [sys.executable, "-m", "jepsen", *map(str, words), "--results", str(home / "results")]
 
 
+@pytest.mark.soak
 def test_a_run_under_a_fault(home: Path) -> None:
     """A leader dies; what programs on two mounts did to attributes meanwhile is linearizable."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}

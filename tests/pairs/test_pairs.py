@@ -38,7 +38,7 @@ def pairs() -> Iterator[ParameterSet]:
         if (first, second) not in NO_PAIRS:
             # One order of the two; the other one where this one is left out.
             in_order = (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
-            sampled = in_order and (row + column) % 5 == 0 and _COSTLY.isdisjoint((first, second))
+            sampled = in_order and (row + column) % 9 == 0 and _COSTLY.isdisjoint((first, second))
             marks = () if row == column or sampled else (pytest.mark.soak,)
             yield pytest.param(first, second, id=f"{first.__name__}-{second.__name__}", marks=marks)
 

@@ -273,6 +273,7 @@ def node(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Node]:
         process.kill()
 
 
+@pytest.mark.soak
 def test_unprivileged_holders_follow_each_other(node: Node) -> None:
     mount = node.mount
     with node.mounted(), contextlib.ExitStack() as stack:

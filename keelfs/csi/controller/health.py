@@ -79,7 +79,7 @@ def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
             f"{_FULL:.0%} of {size_text(quota.limits.bytes)} is used; delete files, or request more storage",
         )
     if quota.limits.inodes and quota.files + quota.dirs >= _FULL * quota.limits.inodes:
-        return "VolumeNearlyFull", f"{_FULL:.0%} of {quota.limits.inodes} inodes is used; delete files, or ask an administrator"
+        return "VolumeNearlyFull", f"{_FULL:.0%} of {quota.limits.inodes} inodes is used; delete files, or request more storage"
     return "", ""
 
 

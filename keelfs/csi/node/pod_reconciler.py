@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 _RESTART_S: Final = 5.0
 _LOOK_MAX_S: Final = 10.0
 _UPGRADE_LOOK_MAX_S: Final = 300.0  # while an older pod serves
-#: Between deletions of the placeholder. The scheduler backs off from our pod for up to 10 s, and then gives the slot to another.
-_PLACEHOLDER_RETRY: Final = RetryPolicy(30.0, 3600.0)
+#: Between deletions of the placeholder. The scheduler backs off from our pod for up to 10 s, and meanwhile others get the slot.
+_PLACEHOLDER_RETRY: Final = RetryPolicy(7.5, 3600.0)
 _RETRY: Final = RetryPolicy(1.0, 30.0)  # between pods that never serve
 _UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod serves: each attempt makes programs wait
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from functools import partial
 from typing import Final
 
 from tests.kubernetes.harness import snapshots
@@ -48,12 +49,12 @@ class Release:
 
     def wait(self, but: str = "") -> None:
         """Until every Job has succeeded, and all pods of the other workloads are up to date and ready."""
-        for kind, done in _DONE.items():
-            eventually(
-                lambda: all(done(one) for one in self.namespace.list(kind) if one["metadata"]["name"] != but),
-                f"each {kind} of the release",
-                2 * LIMIT_S,
-            )  # noqa: B023
+
+        def is_done(kind: str) -> bool:
+            return all(_DONE[kind](one) for one in self.namespace.list(kind) if one["metadata"]["name"] != but)
+
+        for kind in _DONE:
+            eventually(partial(is_done, kind), f"each {kind} of the release", 2 * LIMIT_S)
 
     def restart(self, *workloads: str) -> None:
         """Replace the pods of workloads such as `daemonset/keelfs-node`, one by one."""
