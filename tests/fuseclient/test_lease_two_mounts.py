@@ -7,7 +7,7 @@ import errno
 import os
 import random
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -111,6 +111,41 @@ async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scen
     assert both.harness.server.leader_state.tables.open_files.held(ino)
     assert await read(both.one.fs, ino, opened.fh) == b"old"
     await close(both.one.fs, ino, opened.fh)
+
+
+@pytest.mark.parametrize("leaves_by", ["recall", "unlink"])
+async def test_a_listing_from_before_the_lease_does_not_undo_a_write(both: Scene, leaves_by: str) -> None:
+    """The service listed a new file without its commit, and the file left the lease before the answer came. The service's
+    version of the create is above the local one of the commit, so the mount kept the size 0."""
+    one, data = both.one, bytes(9000)
+    directory, asking = await one.ino("d"), asyncio.Event()
+
+    async def after_a_slow_gate(_: int, send: Callable[[], Awaitable[pb.Response]]) -> pb.Response:
+        await asking.wait()
+        return await send()
+
+    with mock.patch.object(one.meta.router.journal, "after", side_effect=after_a_slow_gate) as gate:
+        listing = asyncio.ensure_future(one.fs.listings.page(one.fs.cache.dirs.at(directory)))
+        await until(lambda: gate.called)
+    await one.take("d")
+    await one.write("d/first", data)  # fetches slice numbers, so that the next commit does not wait for the service
+    await one.sync()
+    both.store.open.clear()  # keeps the commit in the journal
+    await one.write("d/f", data)
+    ino = await one.ino("d/f")
+    await until(lambda: b"f" in both.at_server("d"))
+    if leaves_by == "recall":
+        one.meta.router.held.recall(directory)
+    else:
+        opened = await answer(one.fs.io.open(ino, os.O_RDONLY, USER))
+        await one.unlink("d/f")
+    asking.set()
+    await listing
+    both.store.open.set()
+    assert (await answer(one.fs.attributes.getattr(ino, None))).fields.size == len(data)
+    if leaves_by == "unlink":
+        assert await read(one.fs, ino, opened.fh) == data
+        await close(one.fs, ino, opened.fh)
 
 
 async def test_default_acls_come_with_the_lease(both: Scene) -> None:

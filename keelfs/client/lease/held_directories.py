@@ -14,6 +14,7 @@ from functools import partial
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr, version_of
+from keelfs.client.cache.staleness import Overtakes
 from keelfs.client.lease.demand import Demand
 from keelfs.client.lease.journal import Journal
 from keelfs.client.lease.link import SessionLink
@@ -37,6 +38,7 @@ class HeldDirectories:
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0
+        self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
@@ -127,6 +129,7 @@ class HeldDirectories:
     def removed(self, ino: int) -> None:
         """The change that is about to enter the journal has removed an inode's last name. That also ends its lease."""
         self.state.drop(ino)
+        self.departures.mark(ino)
         self.gate = self.state.version
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
@@ -155,14 +158,20 @@ class HeldDirectories:
         self.state.clear()
         self._left(inodes, directories)
 
-    def _left(self, inodes: Iterable[int], directories: Collection[int]) -> None:
+    def _left(self, inodes: Collection[int], directories: Collection[int]) -> None:
         """These inodes have left the state."""
         self.gate = self.journal.last
+        for ino in inodes:
+            self.departures.mark(ino)
         opened = list(filter(self._link.session.is_open, inodes))
         for at in range(0, len(opened), RELEASED_MAX):
             self._link.sender.send_frame(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
         for ino in (*directories, *opened):  # an answer under way may have older attributes, and must not be cached
-            self._link.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
+            self.invalidate(ino)
+
+    def invalidate(self, ino: int) -> None:
+        """Make the caches ask for an inode again, and distrust the answers under way."""
+        self._link.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
 
     def _give_back(self, what: int) -> None:
         stream = self._stream

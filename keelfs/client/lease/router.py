@@ -98,13 +98,14 @@ class Router:
     def read(self, request: pb.Request) -> _Answer:
         kind = request.WhichOneof("op") or ""
         message = getattr(request, kind, None)
+        tick = self.held.departures.tick  # now, because the request may wait for the journal before it is sent
         if local_reads.sums_up(kind, message):
-            return self.journal.after(self.journal.last, partial(self._ask, request))
+            return self.journal.after(self.journal.last, partial(self._ask, request, tick))
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
         ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
         answer = self._read_here(kind, message) if ino in self.state.inodes else None
-        return answer or self.journal.after(self._needed(ino, request), partial(self._ask, request))
+        return answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
 
     def _needed(self, ino: int, request: pb.Request) -> int:
         """The change up to which the service must have the journal before it can answer a read of this inode.
@@ -136,14 +137,20 @@ class Router:
             self._link.session.hold(Attr(response.attr).ino)
         return self._done(response)
 
-    def _ask(self, request: pb.Request) -> _Answer:
+    def _ask(self, request: pb.Request, tick: int) -> _Answer:
         answer = self._link.sender.send(request, change=False)
-        answer.add_done_callback(self._correct)
+        answer.add_done_callback(partial(self._correct, tick))
         return answer
 
-    def _correct(self, answer: _Answer) -> None:
-        """Replace the attributes of local inodes in an answer: the service may not have the newest ones."""
-        if answer.cancelled() or answer.exception() is not None or not self.state.inodes:
+    def _correct(self, tick: int, answer: _Answer) -> None:
+        """Replace the attributes of local inodes in an answer: the service may not have the newest ones.
+
+        The same goes for an inode that has left the local state since the request was made, at `tick`. Nothing here can replace
+        its attributes, so they must not be cached. Their version would not keep them out: the service's copy of a change can
+        have a higher one than later local changes.
+        """
+        departures = self.held.departures
+        if answer.cancelled() or answer.exception() is not None or (not self.state.inodes and tick == departures.tick):
             return
         response = answer.result()
         places: list[pb.Response | pb.DirEntry] = [response, *response.entries]
@@ -151,6 +158,8 @@ class Router:
             ino = int.from_bytes(place.attr[:8], "little")
             if ino in self.state.inodes:
                 place.attr = local_reads.attr_of(self.state.inode(ino))
+            elif ino and departures.hit(ino, tick):
+                self.held.invalidate(ino)
 
     # --- changes ---
 
@@ -306,7 +315,7 @@ class Router:
             answer = self._link.sender.send(request, change=True)
         else:
             answer = self.journal.send(request, urgent=kind != "note_reads")
-        answer.add_done_callback(self._correct)
+        answer.add_done_callback(partial(self._correct, self.held.departures.tick))
         return answer
 
     def _done(self, response: pb.Response) -> _Answer:
