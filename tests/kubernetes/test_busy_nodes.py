@@ -228,7 +228,7 @@ def test_two_volumes_with_one_handle_do_not_share_a_directory(release: Release, 
 
 
 def test_a_mount_that_runs_out_of_memory_says_so(release: Release, namespace: Namespace) -> None:
-    storage_class(release, "tight", ("buffer_size=2GiB", "upload_limit=1MiB"), mountMemoryLimit="200Mi")
+    storage_class(release, "tight", ("buffer_size=2GiB", "upload_limit=1MiB"), mountMemoryLimit="150Mi")
     namespace.claim("data", "4Gi", storageClassName="tight")
     namespace.pod("app", "data", node=_NODE, script="dd if=/dev/urandom of=/data/large bs=1M count=500")
     wait_for_event(namespace, "app", "MountRestarted", "OOMKilled", "raise mountMemoryLimit")
