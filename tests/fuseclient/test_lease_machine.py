@@ -330,7 +330,12 @@ STEPS = st.builds(
 
 async def run(steps: list[Step]) -> None:
     clock = Clock()
-    with mock.patch("time.time_ns", clock.read), mock.patch("keelfs.client.session.server_time.ServerTime.now_ns", clock.read):
+    # One time per step. Mount and leader would add 1 ns whenever they read a clock that stands still, and leases add readings.
+    with (
+        mock.patch("time.time_ns", clock.read),
+        mock.patch("keelfs.client.session.server_time.ServerTime.now_ns", clock.read),
+        mock.patch("keelfs.metaserver.node_time.NodeTime.wall_ns", clock.read),
+    ):
         beside = Beside(clock)
         await beside.begin()
         for step in steps:
