@@ -9,7 +9,7 @@ from typing import Any
 
 from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL
 from tests.kubernetes.harness.api import Json
-from tests.kubernetes.harness.namespace import Namespace, eventually
+from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
 
 
@@ -68,6 +68,20 @@ class ClaimMount:
         user = str(self.serving()["spec"]["securityContext"]["runAsUser"])
         script = 'kill -9 $(pgrep $2 -u "$1" -f "keelfs mount")'  # the node has its own process numbers
         self.release.cluster.nodes[self.node].run("sh", "-c", script, "sh", user, "" if holder else "--newest")
+
+    def exhaust_memory(self, *, holder: bool) -> None:
+        """Fill the container until the kernel has killed the worker, and perhaps the holder. With cgroup v2, it kills both."""
+        pod = self.release.namespace.wait("pod", self.serving()["metadata"]["name"], is_ready)
+        container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
+        script = (
+            'cd "$(find /sys/fs/cgroup/memory /sys/fs/cgroup/kubepods -name "$0" 2>/dev/null | head -1)"; '
+            "if [ -e memory.max ]; then echo 4M >memory.max; exit; fi; "
+            'for pid in $(pgrep $2 -u "$1" -f "keelfs mount"); do echo 1000 >/proc/$pid/oom_score_adj; done; '
+            "echo $(($(cat memory.usage_in_bytes) + 50000000)) >memory.limit_in_bytes; "
+            "echo $$ >cgroup.procs; exec tail /dev/zero"
+        )
+        words = container, str(pod["spec"]["securityContext"]["runAsUser"]), "" if holder else "--newest"
+        self.release.cluster.nodes[self.node].run("sh", "-c", script, *words, check=False)
 
 
 def keelfs_mounts(release: Release, node: str) -> list[str]:

@@ -17,7 +17,7 @@ from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import KEELFS_NEXT, WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
-from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_event
+from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
 from tests.waiting import wait_for
 
 _NODE: Final = "node2"
@@ -228,11 +228,13 @@ def test_two_volumes_with_one_handle_do_not_share_a_directory(release: Release, 
 
 
 def test_a_mount_that_runs_out_of_memory_says_so(release: Release, namespace: Namespace) -> None:
-    storage_class(release, "tight", ("buffer_size=2GiB", "upload_limit=1MiB"), mountMemoryLimit="150Mi")
-    namespace.claim("data", "4Gi", storageClassName="tight")
-    namespace.pod("app", "data", node=_NODE, script="dd if=/dev/urandom of=/data/large bs=1M count=500")
+    namespace.claim("data")
+    namespace.pod("app", "data", node=_NODE, script=_WRITER)
+    namespace.wait_ready("app")
+    ClaimMount.of(release, namespace, "data", _NODE).exhaust_memory(holder=False)
     wait_for_event(namespace, "app", "MountRestarted", "OOMKilled", "raise mountMemoryLimit")
     assert not [event for event in namespace.events("app") if "is starting" in event]
+    _goes_on(namespace, "app")
 
 
 def test_a_new_claim_delays_its_pod_by_at_most_two_seconds(release: Release, namespace: Namespace) -> None:

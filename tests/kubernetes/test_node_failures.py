@@ -81,20 +81,6 @@ class Chaos:
         self.mount.serving(before, image)
         self.progress()
 
-    def exhaust_memory(self) -> None:
-        """Lower the container's limit until the kernel has killed its processes."""
-        name = self.mount.serving()["metadata"]["name"]
-        pod = self.release.namespace.wait("pod", name, is_ready)
-        container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
-        script = (
-            'cd "$(find /sys/fs/cgroup/memory /sys/fs/cgroup/kubepods -name "$0" 2>/dev/null | head -1)"; '
-            "if [ -e memory.max ]; then echo 4M >memory.max; exit; fi; "
-            "for pid in $(cat cgroup.procs); do echo 1000 >/proc/$pid/oom_score_adj; done; "
-            "echo $(($(cat memory.usage_in_bytes) + 50000000)) >memory.limit_in_bytes; "
-            "echo $$ >cgroup.procs; exec tail /dev/zero"
-        )
-        self.release.cluster.nodes["node1"].run("sh", "-c", script, container, check=False)
-
     def use_image(self, image: str) -> None:
         settings = json.loads(self.release.namespace.get("configmap", "keelfs-node")["data"]["settings.json"])
         settings["parameters"]["mountImage"] = image
@@ -133,7 +119,7 @@ def test_programs_see_no_error_in_any_failure_of_their_mount(release: Release, n
     with chaos.phase("the mount pod runs out of memory 4 times"):
         for _ in range(4):
             with chaos.takeover():
-                chaos.exhaust_memory()
+                chaos.mount.exhaust_memory(holder=True)
     with chaos.phase("the mount pod is deleted"), chaos.takeover():
         release.namespace.delete("pod", chaos.mount.serving()["metadata"]["name"], wait=False)
     with chaos.phase("the driver is restarted"):
