@@ -37,3 +37,9 @@ class ClientError(Exception):
         super().__init__(message)
         self.exit_code = exit_code
         self.errno = errno
+
+
+def abridged(message: str, limit: int) -> str:
+    """At most `limit` characters. The middle goes, because a long error lists servers there, and ends with cause and remedy."""
+    head = limit // 3
+    return message if len(message) <= limit else f"{message[:head]} … {message[head + 3 - limit :]}"

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Self
 from keelfs import __version__
 from keelfs.base import extras
 from keelfs.base.bounded import BoundedMap
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, abridged
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.csi.names import DRIVER
@@ -196,7 +196,7 @@ class Api:
             "involvedObject": {"apiVersion": about["apiVersion"], "kind": about["kind"], **subject},
             "type": "Warning" if warning else "Normal",
             "reason": reason,
-            "message": message[:_MESSAGE_MAX],
+            "message": abridged(message, _MESSAGE_MAX),
             "source": {"component": DRIVER},
             "count": 1,
             **dict.fromkeys(("firstTimestamp", "lastTimestamp"), timestamp(now_s)),

@@ -159,6 +159,7 @@ CASES = {
 #: Each was once explained by another rule.
 MISTAKEN = {
     "killed while it starts": ("no-memory", [*CASES["memory"], *starting("the mount pod is starting")]),
+    "a cause behind a long list of servers": ("grant", starting(f"Cannot attach to {'meta:7420,' * 90}: csi has no grant")),
     "killed in a loop": ("no-memory", [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("OOMKilled"))]),
     "killed, and replaced": ("memory", told("MountRestarted", message=OUT_OF_MEMORY)),
     "refused by the kubelet": ("no-room", [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "OutOfpods"}}]),

@@ -83,7 +83,7 @@ class Credentials:
                 advice = "Check the node-stage Secret of the StorageClass or PersistentVolume, and its grant"
                 if error.exit_code == ExitCode.UNAVAILABLE:
                     advice = "Check the metadata pods, `servers` in the node-stage Secret, and network policies"
-                why = f"cannot mount {url}: {str(error).rstrip('.')}. {advice}"
+                why = f"{str(error).rstrip('.')}. {advice}"
                 raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
             await meta.close()
         self.secret.require_key(meta.settings.encryption)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base import mount_table
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, abridged
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.csi.mount_options import Options
@@ -110,7 +110,7 @@ class Mount:
         """Why the mount does not serve, and what to do; empty if it serves."""
         if self.is_serving:
             return ""
-        said = "".join(letter if letter.isprintable() else " " for letter in self._state.status().error[:600])
+        said = "".join(letter if letter.isprintable() else " " for letter in abridged(self._state.status().error, 600))
         where = f"{self.record.pod} -n {self._host.cluster.namespace}"
         return (
             self._error
@@ -126,7 +126,7 @@ class Mount:
             has_failed = self._error or self._pods.trouble or self._state.status().state is State.FAILED
             if time.monotonic() > deadline_s or (has_failed and not self.record.served):
                 raise ClientError(self.problem(), exit_code=ExitCode.UNAVAILABLE)
-            await asyncio.sleep(_BUSY_TICK_S)
+            await asyncio.sleep(_BUSY_TICK_S / 4)
         self._note_serving()
 
     def is_bound(self, target: str) -> bool:

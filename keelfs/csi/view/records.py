@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.errors import abridged
 from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME, PROBLEM
 from keelfs.csi.sidecar import layout
 
@@ -47,7 +48,7 @@ class Container(NamedTuple):
         state = status.get("state", {})
         waiting, end = state.get("waiting", {}), state.get("terminated") or status.get("lastState", {}).get("terminated", {})
         last_words = end.get("message", "").strip().rpartition("\n")[2] if end.get("exitCode") else ""
-        said = (last_words or waiting.get("message", ""))[:_TEXT_MAX] if "running" not in state else ""
+        said = abridged(last_words or waiting.get("message", ""), _TEXT_MAX) if "running" not in state else ""
         ended = end.get("reason", "") if end.get("exitCode") else ""
         return cls(
             status["name"], waiting.get("reason", ""), ended, _time_s(end.get("finishedAt")), said, status["restartCount"]
@@ -111,7 +112,7 @@ class Pod(NamedTuple):
             created_s=_time_s(metadata.get("creationTimestamp")),
             deadline_s=_time_s(metadata.get("deletionTimestamp")),
             reason=why.get("reason", ""),
-            said=why.get("message", "")[:_TEXT_MAX],
+            said=abridged(why.get("message", ""), _TEXT_MAX),
             claims=claims,
             has_sidecars=layout.INJECTED in labels,
             mounted=mounted,
@@ -257,7 +258,7 @@ class Event(NamedTuple):
             namespace=about["namespace"],
             name=about.get("name", "")[:_TEXT_MAX],
             reason=event.get("reason", "")[:_TEXT_MAX],
-            message=event.get("message", "")[:_TEXT_MAX],
+            message=abridged(event.get("message", ""), _TEXT_MAX),
             times=series.get("count") or event.get("count") or 1,
             last_s=_time_s(last),
         )
