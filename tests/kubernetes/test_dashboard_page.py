@@ -65,6 +65,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
         "full": ({}, "The claim is full"),
         "nearly": ({}, "The claim is nearly full"),
     }
+    earlier = len(kubernetes.audit())
     release.install({"dashboard": {"enabled": True}, "certificates": {"clients": ["stranger"]}})
     try:
         for name, (changes, _) in faults.items():
@@ -88,7 +89,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
                 assert not re.search("Nothing to do|keelfs quota set", page), page
             assert re.search(rf"{namespace.name}/ ?nearly on node\d", page := text(operator, "/sessions")), page
         assert "login?code" not in logs(release)
-        asked = [one for one in kubernetes.audit() if one.get("userAgent", "").startswith("keelfs-dashboard")]
+        asked = [one for one in kubernetes.audit()[earlier:] if one.get("userAgent", "").startswith("keelfs-dashboard")]
         assert len({one["auditID"] for one in asked if one["verb"] == "list"}) == 7
     finally:
         for name in faults:

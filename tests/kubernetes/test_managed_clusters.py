@@ -88,7 +88,8 @@ def test_every_part_answers_its_probes_and_metrics(managed: Release) -> None:
             for path in ("live", "ready", "metrics")
         )
         assert (live.strip(), ready.strip(), "keelfs_build_info{" in metrics) == ("alive", "ready", True), part
-        assert ("keelfs_csi_calls_total{" in metrics) == (part in ("controller", "node")), part  # their sidecars have called
+        assert ("keelfs_csi_calls_total" in metrics) == (part in ("controller", "node")), part
+        assert "keelfs_csi_calls_total{" in metrics or part != "node"  # the kubelet has called; a controller may not lead
 
 
 def test_pod_options_reach_a_mount_pod_and_its_successor(managed: Release, namespace: Namespace) -> None:
