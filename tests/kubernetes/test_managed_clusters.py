@@ -79,17 +79,22 @@ def test_the_gateways_serve_a_put_and_a_get(managed: Release) -> None:
     assert done.stdout == "over S3, over WebDAV\n"
 
 
-def test_every_part_answers_its_probes_and_metrics(managed: Release) -> None:
+def test_every_part_answers_its_probes_and_metrics(managed: Release, namespace: Namespace) -> None:
+    namespace.claim("data")  # so that a controller has a call to count
+    namespace.wait("persistentvolumeclaim", "data", lambda claim: claim["spec"].get("volumeName"))
+    counting = set()
     for part in ("meta", "controller", "node", "webhook", "dashboard", "s3", "webdav"):
-        pod = next(filter(is_ready, managed.namespace.list("pod", f"app.kubernetes.io/component={part}")))
-        origin = f"http://{pod['status']['podIP']}:{pod['metadata']['annotations']['prometheus.io/port']}"
-        live, ready, metrics = (
-            managed.namespace.exec("keelfs-meta-0", "python3", "-c", _GET, f"{origin}/{path}").stdout
-            for path in ("live", "ready", "metrics")
-        )
-        assert (live.strip(), ready.strip(), "keelfs_build_info{" in metrics) == ("alive", "ready", True), part
-        assert ("keelfs_csi_calls_total" in metrics) == (part in ("controller", "node")), part
-        assert "keelfs_csi_calls_total{" in metrics or part != "node"  # the kubelet has called; a controller may not lead
+        pods = list(filter(is_ready, managed.namespace.list("pod", f"app.kubernetes.io/component={part}")))
+        assert pods, part
+        for pod in pods:
+            origin = f"http://{pod['status']['podIP']}:{pod['metadata']['annotations']['prometheus.io/port']}"
+            live, ready, metrics = (
+                managed.namespace.exec("keelfs-meta-0", "python3", "-c", _GET, f"{origin}/{path}").stdout
+                for path in ("live", "ready", "metrics")
+            )
+            assert (live.strip(), ready.strip(), "keelfs_build_info{" in metrics) == ("alive", "ready", True), part
+            counting |= {part} if "keelfs_csi_calls_total{" in metrics else set()
+    assert counting == {"controller", "node"}
 
 
 def test_pod_options_reach_a_mount_pod_and_its_successor(managed: Release, namespace: Namespace) -> None:
