@@ -11,7 +11,8 @@ import pytest
 
 from tests.debian import run
 from tests.integration.test_rolling_upgrade import last_release
-from tests.kubernetes.harness import containers
+from tests.kubernetes.harness import containers, snapshots
+from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.chart import CHART
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_KEYS
@@ -19,7 +20,7 @@ from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.release import STORE, Release
 from tests.kubernetes.harness.site import LIMIT_S
 from tests.kubernetes.mount_pods import ClaimMount
-from tests.kubernetes.test_claims import path_of, quotas, volume_of
+from tests.kubernetes.test_claims import from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
 
 _OLD = "localhost/keelfs:last"
 #: The last release imports them, and this image lacks them.
@@ -58,15 +59,15 @@ def load_image(cluster: Kubernetes, old: Path) -> None:
     cluster.load_images()
 
 
-def helm(cluster: Kubernetes, verb: str, chart: Path, image: str) -> None:
-    """The guide's command. Unlike `Release.install`, it forces no conflicts, and installs nothing for snapshots."""
+def helm(cluster: Kubernetes, verb: str, chart: Path, image: str, **more: Json) -> None:
+    """The guide's command. Unlike `Release.install`, it forces no conflicts."""
     values = {"image": {"tag": image.rpartition(":")[2]}, "store": {"url": STORE, "secret": "bucket"}, "meta": {"replicas": 1}}
     words = ("keelfs", chart, "-n", "keelfs", "-f", "-", "--wait", "--wait-for-jobs")
-    cluster.site.run("helm", verb, *words, stdin=json.dumps(values), limit_s=2 * LIMIT_S)
+    cluster.site.run("helm", verb, *words, stdin=json.dumps(values | more), limit_s=2 * LIMIT_S)
 
 
 @pytest.mark.soak
-def test_an_upgrade_from_the_last_release_keeps_open_files_and_claims(own_kubernetes: Kubernetes, tmp_path: Path) -> None:
+def test_an_upgrade_from_the_last_release_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes, tmp_path: Path) -> None:
     old, release, work = last_release(tmp_path / "old"), Release(own_kubernetes), own_kubernetes.new_namespace()
     load_image(own_kubernetes, old)
     own = own_kubernetes.new_namespace("keelfs")
@@ -80,14 +81,19 @@ def test_an_upgrade_from_the_last_release_keeps_open_files_and_claims(own_kubern
     eventually(lambda: work.sh("writer", "ls /data"), "the open file")
     mount = ClaimMount.of(release, work, "kept", "node1")
     mount.serving(image=_OLD)
+    work.sh("writer", "echo old >/data/note; sync /data/note")
+    work.apply(snapshot("before", "kept"))
+    work.wait("volumesnapshot", "before", is_cut)
 
-    helm(own_kubernetes, "upgrade", CHART, containers.KEELFS)
+    snapshots.install(own_kubernetes)
+    helm(own_kubernetes, "upgrade", CHART, containers.KEELFS, snapshotClass={"enabled": True})
+    work.patch("volumesnapshot", "before", {"spec": {"volumeSnapshotClassName": "keelfs"}})
     own.kubectl("delete", "lease", "keelfs-controller")
 
     work.patch("pvc", "kept", {"spec": {"resources": {"requests": {"storage": "2Gi"}}}})
     work.delete("pvc", "deleted", wait=False)
-    work.claim("new")
-    work.pod("newcomer", "new", script="echo hello >/data/note; sync /data/note; cat /data/note")
+    work.claim("new", dataSource=from_snapshot("before"))
+    work.pod("newcomer", "new", script="echo new >>/data/note; sync /data/note; cat /data/note")
     assert mount.serving(image=containers.KEELFS)["spec"]["priorityClassName"] == "keelfs-mount"
     eventually(lambda: len(mount.pods()) == 1, "the end of the old mount pod")
     work.wait("pvc", "kept", lambda claim: claim["status"]["capacity"] == {"storage": "2Gi"})
@@ -100,4 +106,4 @@ def test_an_upgrade_from_the_last_release_keeps_open_files_and_claims(own_kubern
     for name in ("writer", "newcomer"):
         ended = work.wait("pod", name, lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
         assert ended["status"]["phase"] == "Succeeded", work.logs(name)
-    assert work.logs("newcomer") == "hello\n"
+    assert work.logs("newcomer") == "old\nnew\n"

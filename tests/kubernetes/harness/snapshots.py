@@ -17,9 +17,9 @@ _KINDS: Final = {
 
 
 def install(cluster: Kubernetes) -> None:
-    """Unless that is done."""
+    """Unless that is done. It replaces other definitions of the kinds."""
     everywhere = cluster.namespace()
-    if everywhere.get("crd", f"volumesnapshots.{GROUP}"):
+    if (cluster.site.directory / "snapshot-controller.log").exists():
         return
     everywhere.apply(*(_definition(plural, *rest) for plural, rest in _KINDS.items()))
     for plural in _KINDS:
