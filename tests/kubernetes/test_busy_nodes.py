@@ -254,6 +254,6 @@ def test_a_new_claim_delays_its_pod_by_at_most_two_seconds(release: Release, nam
         namespace.delete("pod", name)
         return took_s
 
-    plain_s, mounted_s = ([start_s(f"p{kind}{n}", kind and f"{kind}{n}") for n in range(3)] for kind in ("", "data"))
+    plain_s, mounted_s = ([start_s(f"p{kind}{n}", kind and f"{kind}{n}") for n in range(5)] for kind in ("", "data"))
     print(f"seconds until a pod is ready: {plain_s} without a volume, {mounted_s} with a new claim")
     assert statistics.median(mounted_s) <= statistics.median(plain_s) + 2

@@ -39,7 +39,7 @@ def blocks_of(guide: str) -> list[Block]:
 
 def checkout(place: Path) -> Path:
     """One in which `make image` may write."""
-    for name in ("Makefile", "keelfs", "packaging"):
+    for name in ("Makefile", ".ci", "keelfs", "packaging"):
         (place / name).symlink_to(ROOT / name)
     return place
 
