@@ -655,7 +655,8 @@ spec:
     spec:
       priorityClassName: keelfs-placeholder
       nodeSelector: {"kubernetes.io/os":"linux"}
-      affinity: {}
+      # Otherwise it would take the slot of a node plugin that is being replaced, and the new one would preempt an application.
+      affinity: {"podAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":[{"labelSelector":{"matchLabels":{"app.kubernetes.io/component":"node","app.kubernetes.io/name":"keelfs"}},"topologyKey":"kubernetes.io/hostname"}]}}
       tolerations: [{"operator":"Exists"}]
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -1262,7 +1263,8 @@ spec:
     - {name: containers, expression: "variables.spec.containers + variables.spec.?initContainers.orValue([])"}
     - {name: volumes, expression: "variables.spec.?volumes.orValue([])"}
     - {name: secrets, expression: "[\"keelfs-csi\"]"}
-    # The API server notes which fields the caller has written, before it adds others.
+    # The API server notes which fields the caller has written, before it adds others. With forged entries, the
+    # caller could push out its own, so there must be only one.
     - {name: written, expression: "variables.pod.metadata.?managedFields.orValue([]).map(one, one.fieldsV1[?'f:spec'].orValue({}))"}
   validations:
     - message: the CSI node plugin may create and delete only mount pods of its own node
@@ -1283,7 +1285,7 @@ spec:
         && variables.volumes.all(one, (!has(one.secret) || one.secret.secretName in variables.secrets)
         && one.?projected.?sources.orValue([]).all(from, !has(from.secret) || from.secret.name in variables.secrets)
         && !one.?csi.?nodePublishSecretRef.hasValue())
-        && variables.spec.?imagePullSecrets.orValue([]).all(one, one.name in variables.secrets || size(variables.written) > 0
+        && variables.spec.?imagePullSecrets.orValue([]).all(one, one.name in variables.secrets || size(variables.written) == 1
         && variables.written.all(fields, !(('k:{"name":"' + one.name + '"}') in fields[?'f:imagePullSecrets'].orValue({})))))
     - message: a mount pod can use no storage but the node's, and the claims in the chart's value mount.cacheClaims
       expression: >-
