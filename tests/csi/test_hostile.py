@@ -111,7 +111,7 @@ async def test_a_mount_that_never_answers_holds_up_only_one_probe(tmp_path: Path
             raise ClientError("no answer", errno=errno.ETIMEDOUT)
 
     monkeypatch.setattr(mount, "Call", Stuck)
-    host: Any = SimpleNamespace(key_dir=tmp_path, volume_key_dir=tmp_path.joinpath)
+    host: Any = SimpleNamespace(cgroup_root=tmp_path, key_dir=tmp_path, volume_key_dir=tmp_path.joinpath)
     record = Record(key="1", owner="1", volume="main", path="", handle="", settings={}, options=[])
     probed = mount.Mount(host, tmp_path / "home", record)
     assert [await probed._is_dead() for _ in range(3)] == [False] * 3  # noqa: SLF001
