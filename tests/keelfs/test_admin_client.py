@@ -21,6 +21,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 from keelfs.tls.certificates import make_ca, make_client, make_node
+from tests.waiting import wait_for
 
 
 class Feed(changelog_pb2_grpc.ChangelogServicer):
@@ -165,6 +166,13 @@ def test_a_reader_whose_node_dies_is_told_that_and_not_what_another_one_lacks() 
         assert broken.value.exit_code == ExitCode.UNAVAILABLE
 
 
+def has_connection(address: str) -> bool:
+    """Whether a client has not closed its end: the state is ESTABLISHED or CLOSE_WAIT."""
+    port = f":{int(address.rpartition(':')[2]):04X}"
+    rows = [line.split() for table in Path("/proc/self/net").glob("tcp*") for line in table.read_text().splitlines()]
+    return any(row[2].endswith(port) and row[3] in ("01", "08") for row in rows)
+
+
 def test_a_change_goes_to_the_others_when_the_node_that_led_is_gone() -> None:
     """gRPC had no connection any more, so it was not carried out there."""
     first, second = Node("a"), Node("b")
@@ -172,6 +180,8 @@ def test_a_change_goes_to_the_others_when_the_node_that_led_is_gone() -> None:
         with serving(first):
             using = AdminClient((first.address, second.address), 10.0)
             assert create(using) == "v"
+            assert has_connection(first.address)
+        wait_for(lambda: not has_connection(first.address), "gRPC to notice that the node is gone")
         assert (create(using), first.calls, second.calls) == ("v", 1, 1)
         using.close()
 
