@@ -14,6 +14,7 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import FsError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
@@ -31,8 +32,8 @@ class Server:
     def __init__(self, data: Path) -> None:
         self._data = data
         self._process: asyncio.subprocess.Process | None = None
-        self.listen = "127.0.0.1:0"
-        self.admin = "127.0.0.1:0"
+        self.listen = f"127.0.0.1:{free_port_pair()}"
+        self.admin = f"127.0.0.1:{free_port_pair()}"
 
     async def start(self) -> None:
         read, write = os.pipe()

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.replica.replication import replication_for
 from keelfs.metaserver.server import Server
@@ -188,7 +189,8 @@ async def serving(
     directory: Path, *, volume: bool = True, make_replication: Any = replication_for, **config: Any
 ) -> AsyncIterator[Harness]:
     """A running server in this process on `directory`, with a volume "vol"."""
-    options = {"listen": "127.0.0.1:0", "admin": "127.0.0.1:0", "stop_grace_s": 1.0} | config
+    listen, admin = free_ports(2, 2)  # not the kernel's choice: a connection could take that before a test starts it again
+    options = {"listen": f"127.0.0.1:{listen}", "admin": f"127.0.0.1:{admin}", "stop_grace_s": 1.0} | config
     server = Server(ServerConfig(data_dir=directory, **options), make_replication=make_replication)
     harness = None
     try:

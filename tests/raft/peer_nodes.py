@@ -18,6 +18,7 @@ import pytest
 import uvloop
 from faulty_disk import FaultyDisk
 
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.log.identity import Identity
@@ -90,12 +91,12 @@ class Node:
     events: list[tuple[Any, ...]] = field(default_factory=list)
     address: str = ""
 
-    async def start(self, listen: str = "127.0.0.1:0") -> Node:
+    async def start(self, listen: str = "") -> Node:
         self.book = PeerBook.open(self.disk, DIRECTORY)
         self.transport = PeerTransport(
             identity=Identity(self.cluster, incarnation(self.name, self.number)),
             name=self.name,
-            listen=listen,
+            listen=listen or f"127.0.0.1:{free_port_pair()}",
             tls=self.tls,
             membership=lambda: self.membership,
             hello=lambda: self.state,
