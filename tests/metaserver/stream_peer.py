@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import grpc
 
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.config import own_certificates
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.replica.replication import replication_for
 from keelfs.metaserver.server import Server
@@ -195,6 +196,7 @@ async def serving(
     harness = None
     try:
         ready = await server.start()
+        own_certificates.forget([ready.listen, ready.admin])  # of an earlier server with these ports, as `keelfs server` does
         harness = Harness(server, ready.listen, ready.admin)
         if volume:
             await harness.make_volume()

@@ -17,6 +17,7 @@ from stream_peer import Harness, Peer, ino_of, serving
 
 from keelfs.admin.node import cluster_view, image_download, node_directory
 from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
@@ -26,6 +27,7 @@ from keelfs.client.data import owner_watch
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.config import own_certificates
 from keelfs.core.entry import LEASE_SLICES
 from keelfs.metaserver.replica import distances
 from keelfs.objects import ownership
@@ -93,6 +95,17 @@ def require_distinct(*used: tuple[int, int, int]) -> None:
     slices, inodes, sessions = (sorted(kind) for kind in zip(*used, strict=True))
     assert all(after - before >= COUNT for before, after in itertools.pairwise(slices))
     assert len(set(inodes)) == len(set(sessions)) == len(used)
+
+
+async def test_the_note_of_an_earlier_server_does_not_mislead_the_clients_of_a_test(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    address = f"127.0.0.1:{free_port_pair()}"
+    own_certificates.of_node("earlier")
+    own_certificates.remember([address], own_certificates.own_note())
+    async with serving(tmp_path / "data", volume=False, admin=address) as site:
+        assert not (await ask(site, lambda client: client.status())).sessions
 
 
 async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Path) -> None:

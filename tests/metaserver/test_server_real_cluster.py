@@ -12,6 +12,7 @@ import pytest
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.config import own_certificates
 from keelfs.core.access import grant_table
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.limits.watchdog import WATCHDOG
@@ -62,6 +63,7 @@ class Node:
             tls=self.tls,
             stop_grace_s=1.0,
         )
+        own_certificates.forget([self.listen, self.admin])  # of an earlier server with these ports
         self.server = self.harness.server = Server(config)
         await self.server.start()
 
