@@ -548,6 +548,9 @@ class Request(_message.Message):
     CLONE_FIELD_NUMBER: _builtins.int
     COMPACT_CHUNK_FIELD_NUMBER: _builtins.int
     REPACK_FIELD_NUMBER: _builtins.int
+    CREATE_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    DELETE_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    HOLD_SNAPSHOT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     seq: _builtins.int
     at_ns: _builtins.int
@@ -674,6 +677,12 @@ class Request(_message.Message):
     def compact_chunk(self) -> Global___CompactChunk: ...
     @_builtins.property
     def repack(self) -> Global___Repack: ...
+    @_builtins.property
+    def create_snapshot(self) -> Global___CreateSnapshot: ...
+    @_builtins.property
+    def delete_snapshot(self) -> Global___DeleteSnapshot: ...
+    @_builtins.property
+    def hold_snapshot(self) -> Global___HoldSnapshot: ...
     def __init__(
         self,
         *,
@@ -737,12 +746,15 @@ class Request(_message.Message):
         clone: Global___Clone | None = ...,
         compact_chunk: Global___CompactChunk | None = ...,
         repack: Global___Repack | None = ...,
+        create_snapshot: Global___CreateSnapshot | None = ...,
+        delete_snapshot: Global___DeleteSnapshot | None = ...,
+        hold_snapshot: Global___HoldSnapshot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_removed", b"list_removed", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -2482,6 +2494,103 @@ class Clone(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Clone: _TypeAlias = Clone  # noqa: Y015
+
+@_typing.final
+class CreateSnapshot(_message.Message):
+    """Snapshots (docs/internals/snapshots.md). Each -> first: the snapshot's number"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    name: _builtins.bytes
+    path: _builtins.bytes
+    """of the directory from the volume's root, with a leading '/'; recorded if it is right"""
+    scope: _builtins.int
+    period: _builtins.str
+    """only the service sets these"""
+    @_builtins.property
+    def cred(self) -> Global___Cred: ...
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        cred: Global___Cred | None = ...,
+        path: _builtins.bytes = ...,
+        scope: _builtins.int = ...,
+        period: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "name", b"name", "path", b"path", "period", b"period", "scope", b"scope"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateSnapshot: _TypeAlias = CreateSnapshot  # noqa: Y015
+
+@_typing.final
+class DeleteSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    volume: _builtins.int
+    number: _builtins.int
+    @_builtins.property
+    def cred(self) -> Global___Cred: ...
+    def __init__(
+        self,
+        *,
+        volume: _builtins.int = ...,
+        number: _builtins.int = ...,
+        cred: Global___Cred | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "number", b"number", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteSnapshot: _TypeAlias = DeleteSnapshot  # noqa: Y015
+
+@_typing.final
+class HoldSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    volume: _builtins.int
+    number: _builtins.int
+    hold: _builtins.str
+    release: _builtins.bool
+    @_builtins.property
+    def cred(self) -> Global___Cred: ...
+    def __init__(
+        self,
+        *,
+        volume: _builtins.int = ...,
+        number: _builtins.int = ...,
+        hold: _builtins.str = ...,
+        release: _builtins.bool = ...,
+        cred: Global___Cred | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "hold", b"hold", "number", b"number", "release", b"release", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldSnapshot: _TypeAlias = HoldSnapshot  # noqa: Y015
 
 @_typing.final
 class CloneProgress(_message.Message):

@@ -37,6 +37,7 @@ _INODE_WIDE: Final = struct.Struct(">BHIIIQIQQqIqIqqQQIQQII")
 _INODE_BYTES: Final = _INODE.size
 _INODE_XATTR_BYTES: Final = _INODE_XATTR.size
 _INODE_FULL_BYTES: Final = _INODE_FULL.size
+_PARENT_AT: Final = struct.calcsize(">BHIIIQI")
 _RARE: Final = (0, 0, 0, 0, 0)
 _inode_pack: Final = _INODE.pack
 _inode_unpack: Final = _INODE.unpack
@@ -245,6 +246,11 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
     return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
 
 
+def with_parent(value: bytes, parent: int) -> bytes:
+    """An encoded inode with another parent."""
+    return value[:_PARENT_AT] + _U64.pack(parent) + value[_PARENT_AT + _U64.size :]
+
+
 # --- entries ----------------------------------------------------------------------------------------------------------
 
 
@@ -276,6 +282,15 @@ def decode_listing(value: bytes) -> tuple[Ino, int, bytes]:
         raise _corrupt("listing", value)
     first, ino = _LISTING.unpack_from(value)
     return ino, first & 15, value[9:]
+
+
+def entry_ino(value: bytes) -> int:
+    """The inode of an entry, from the value of either of its keys."""
+    return int.from_bytes(value[1:9])
+
+
+def with_entry_ino(value: bytes, ino: int) -> bytes:
+    return value[:1] + _U64.pack(ino) + value[9:]
 
 
 # --- numbers ----------------------------------------------------------------------------------------------------------

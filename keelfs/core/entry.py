@@ -333,6 +333,36 @@ class Clone:
 
 
 @_value
+class CreateSnapshot:
+    """`path`: of the directory from the volume's root, with a leading "/". It is only recorded, and only if it is right."""
+
+    ino: Ino
+    name: bytes
+    cred: Cred
+    path: bytes = b""
+    scope: int = 0  # snapshots/catalog.py
+    period: str = ""  # of the schedule that asks for it
+
+
+@_value
+class DeleteSnapshot:
+    volume: int  # a session's own applies instead
+    number: int
+    cred: Cred
+
+
+@_value
+class HoldSnapshot:
+    """Protect a snapshot from deletion under the name `hold`, or end that."""
+
+    volume: int  # a session's own applies instead
+    number: int
+    hold: str
+    release: bool
+    cred: Cred
+
+
+@_value
 class OpenSession:
     volume: int
     root: Ino
@@ -654,6 +684,9 @@ Op = (
     | CompactChunk
     | Repack
     | Clone
+    | CreateSnapshot
+    | DeleteSnapshot
+    | HoldSnapshot
     | GrowClone
     | DropClone
     | Recharge

@@ -64,6 +64,15 @@ GRANTS: Final = b"g"
 REMOVAL: Final = b"r"
 BUDGET: Final = b"e"
 QUEUE: Final = b"f"
+SNAPSHOT: Final = b"a"
+SNAPSHOT_NAME: Final = b"w"
+SNAPSHOT_AGE: Final = b"n"
+SNAPSHOT_HEAD: Final = b"z"
+SNAPSHOT_SPACE: Final = b"j"
+DELETED_SNAPSHOT: Final = b"i"
+HISTORY: Final = b"y"
+VERSION: Final = b"v"
+CHANGED: Final = b"x"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -120,6 +129,15 @@ TABLE: Final = (
     Kind(REMOVAL, "removal", "ino u64", "stage, volume, turn, cookie, bytes, inodes; the keys of its accounts"),
     Kind(BUDGET, "budget of an account", "key of the account", "volume; bytes and inodes in the trash, and outside; turns"),
     Kind(QUEUE, "trash of an account, by age", "key of the account, turn u64", "ino u64"),
+    Kind(SNAPSHOT, "snapshot", "volume u32, slot u16", "version u8, JSON"),
+    Kind(SNAPSHOT_NAME, "snapshot by name", "volume u32, directory u64, name 1..255", "number u64"),
+    Kind(SNAPSHOT_AGE, "snapshot by age", "volume u32, directory u64 or 0, scope u8, inverted number u64", "version u8"),
+    Kind(SNAPSHOT_HEAD, "snapshots of a directory", "volume u32, directory u64 or 0", "newest of each scope, total, last slot"),
+    Kind(SNAPSHOT_SPACE, "space that a snapshot keeps", "volume u32, number u64", "bytes, inodes; absent = none"),
+    Kind(DELETED_SNAPSHOT, "snapshot being removed", "volume u32, number u64", "version u8, the last key done"),
+    Kind(HISTORY, "snapshots that contain an inode", "ino u64", "volume, the newest, its next cookie; spans of numbers"),
+    Kind(VERSION, "saved version of a key", "ino u64, prefix, rest of the key, 0 u8, number u64", "volume, the value if any"),
+    Kind(CHANGED, "key that changed after a snapshot", "number u64, the key", "volume u32"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -141,6 +159,8 @@ FENCE: Final = b"Mfence"  # the cluster that has replaced this one
 USER: Final = b"u"
 GROUP: Final = b"g"
 
+U64_MAX: Final = 2**64 - 1
+
 _ONE: Final = struct.Struct(">cQ").pack
 _TWO: Final = struct.Struct(">cQQ").pack
 _CHUNK: Final = struct.Struct(">cQI").pack
@@ -149,6 +169,8 @@ _LOCKS: Final = struct.Struct(">cQB").pack
 _LOCKED_BY: Final = struct.Struct(">cQQB").pack
 _OWNER: Final = struct.Struct(">cIcI").pack
 _LIMITED: Final = struct.Struct(">cIQ").pack
+_SLOT: Final = struct.Struct(">cIH").pack
+_AGES: Final = struct.Struct(">cIQB").pack
 _U64: Final = struct.Struct(">Q")
 _U32: Final = struct.Struct(">I")
 
@@ -197,6 +219,15 @@ detached: Final = partial(_LIMITED, TRASH)
 detacheds: Final = partial(_VOLUME, TRASH)  # the trash itself is the first of them
 clone: Final = partial(_TWO, CLONE)
 removal: Final = partial(_ONE, REMOVAL)
+snapshot: Final = partial(_SLOT, SNAPSHOT)
+snapshots: Final = partial(_VOLUME, SNAPSHOT)
+snapshot_ages: Final = partial(_AGES, SNAPSHOT_AGE)
+snapshot_head: Final = partial(_LIMITED, SNAPSHOT_HEAD)
+snapshot_space: Final = partial(_LIMITED, SNAPSHOT_SPACE)
+deleted_snapshot: Final = partial(_LIMITED, DELETED_SNAPSHOT)
+deleted_snapshots: Final = partial(_VOLUME, DELETED_SNAPSHOT)
+history: Final = partial(_ONE, HISTORY)
+changes: Final = partial(_ONE, CHANGED)
 
 
 def dentry(parent: int, name: bytes) -> bytes:
@@ -237,6 +268,43 @@ def mirrored_by(cluster: str) -> bytes:
 
 def grants(name: str) -> bytes:
     return GRANTS + name.encode()
+
+
+def snapshot_name(volume: int, directory: int, name: bytes) -> bytes:
+    return _LIMITED(SNAPSHOT_NAME, volume, directory) + name
+
+
+def snapshot_age(volume: int, directory: int, scope: int, number: int) -> bytes:
+    """The newest comes first, because scans only go forwards."""
+    return _AGES(SNAPSHOT_AGE, volume, directory, scope) + _U64.pack(U64_MAX - number)
+
+
+def versions_of_all(prefix: bytes) -> bytes:
+    """The prefix of the versions of all keys with a prefix, which includes their inode. They are in the order of their keys."""
+    return VERSION + prefix[1:9] + prefix[:1] + prefix[9:]
+
+
+def versions(key: bytes) -> bytes:
+    """No name holds a NUL, so one ends the key."""
+    return versions_of_all(key) + b"\0"
+
+
+def version(key: bytes, number: int) -> bytes:
+    return versions(key) + _U64.pack(number)
+
+
+def of_version(key: bytes) -> tuple[bytes, int]:
+    """The arguments of `version`."""
+    return key[9:10] + key[1:9] + key[10:-9], number_at(key, len(key) - 8)
+
+
+def changed(number: int, key: bytes) -> bytes:
+    return _ONE(CHANGED, number) + key
+
+
+def vague(volume: int) -> int:
+    """For `changed`, in place of a snapshot's number: the key may have changed after any snapshot of the volume."""
+    return U64_MAX - volume
 
 
 def number_at(key: bytes, offset: int = 1) -> int:

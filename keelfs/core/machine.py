@@ -31,7 +31,7 @@ from keelfs.core import codec, entry, keys, quarantine, volumes
 from keelfs.core.access import grant_table
 from keelfs.core.cluster import claims, forks, formats, mirror, succession
 from keelfs.core.context import Context
-from keelfs.core.entry import Entry, Item, MirrorRecord, Result
+from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
 from keelfs.core.ops import (
     begin_load,
@@ -63,9 +63,11 @@ from keelfs.core.ops import (
     set_quota,
     set_volume,
     setattr,
+    snapshot,
     sweep,
     xattr,
 )
+from keelfs.core.snapshots import preserving
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer
@@ -115,6 +117,9 @@ OPS: Final[dict[type, Operation]] = {
     entry.CompactChunk: Operation(compact_chunk.apply),
     entry.Repack: Operation(repack.apply),
     entry.Clone: Operation(clone.apply, needs_space=True),
+    entry.CreateSnapshot: Operation(snapshot.create, volumes.of_ino, needs_space=True, since=formats.SNAPSHOTS),
+    entry.DeleteSnapshot: Operation(snapshot.delete, volumes.stated, since=formats.SNAPSHOTS),
+    entry.HoldSnapshot: Operation(snapshot.hold, volumes.stated, since=formats.SNAPSHOTS),
     entry.GrowClone: Operation(grow_clone.apply, volumes.stated, needs_space=True),
     entry.DropClone: Operation(drop_clone.apply, volumes.of_clone, when_replaced=True),
     entry.OpenSession: Operation(session.open_session, volumes.stated, in_quarantine=True, when_replaced=True),
@@ -202,10 +207,25 @@ def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
 
 def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:
     version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
+    return _in_order(txn, version, times, entry, None if fence is None else partial(_refusal, fence=fence))
+
+
+def _in_order(
+    txn: WriteTxn, version: int, times: _Times, entry: Entry, refusal: Callable[[Item], Result | None] | None
+) -> Iterator[Result]:
+    """Apply the items, and save after each what snapshots need: queries may run between two."""
+    preserver = preserving.Preserver(txn, version) if preserving.is_needed(txn, entry.volume) else None
+    txn = preserver or txn
     accounting = UsageAccounting(txn, times[0])
     for item in entry.items:
-        yield _apply_item(txn, version, times, accounting, item, None if fence is None else _refusal(item, fence))
+        result = _apply_item(txn, version, times, accounting, item, refusal(item) if refusal else None)
+        if preserver is not None:
+            # A repair mends the snapshots that share the damaged keys, too.
+            (preserver.discard if type(item.op) is Repair else preserver.save)()
+        yield result
     accounting.close()
+    if preserver is not None:
+        preserver.save()
 
 
 def _tick(txn: WriteTxn, entry: Entry) -> _Times:
@@ -237,7 +257,10 @@ def _apply_apart(
     results = []
     for item in entry.items:
         try:
-            results.append(_apply_alone(txn, version, times, item, _refusal(item, fence, volume, held)))
+            buffer, refusal = RecordingBuffer(txn), partial(_refusal, fence=fence, volume=volume, held=held)
+            (result,) = _in_order(buffer, version, times, entry._replace(items=(item,)), refusal)
+            buffer.replay()
+            results.append(result)
         except DETERMINISTIC as error:
             reason = quarantine.reason_of(item.op, error)
             if held is None and volume not in (volumes.CLUSTER, volumes.NEW):
@@ -257,16 +280,6 @@ def _refusal(
     if held is not None and not operation.in_quarantine:
         return Result(errno.EROFS, quarantine.text(volume, held), damaged=True)
     return None
-
-
-def _apply_alone(txn: WriteTxn, version: int, times: _Times, item: Item, refusal: Result | None) -> Result:
-    """Apply a single item. If this raises, nothing has changed."""
-    buffer = RecordingBuffer(txn)
-    accounting = UsageAccounting(buffer, times[0])
-    result = _apply_item(buffer, version, times, accounting, item, refusal)
-    accounting.close()
-    buffer.replay()
-    return result
 
 
 def _give_up(txn: WriteTxn, version: int, times: _Times, item: Item, reason: str) -> Result:

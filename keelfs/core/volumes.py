@@ -18,6 +18,7 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.data import extents, slice_uses
 from keelfs.core.errors import CorruptState
+from keelfs.core.snapshots import history
 from keelfs.core.space import budgets
 from keelfs.core.tree import inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -51,7 +52,7 @@ def named(txn: ReadTxn, op: ops.CreateVolume | ops.BeginLoad) -> int:
     return NEW if value is None else codec.decode_count(value)
 
 
-def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge) -> int:
+def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot) -> int:
     return _of_inode(txn, op.ino)
 
 
@@ -129,6 +130,11 @@ def _acl(txn: ReadTxn, key: bytes, value: bytes) -> int:
 
 #: In order of deletion: a key that determines the volume of another one is deleted after it.
 _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
+    keys.VERSION: lambda txn, key, value: history.decode_saved(value).volume,
+    keys.CHANGED: lambda txn, key, value: codec.decode_count(value),
+    keys.HISTORY: lambda txn, key, value: history.decode(value).volume,
+    **dict.fromkeys((keys.SNAPSHOT, keys.SNAPSHOT_NAME, keys.SNAPSHOT_AGE, keys.SNAPSHOT_HEAD), _volumes),
+    **dict.fromkeys((keys.SNAPSHOT_SPACE, keys.DELETED_SNAPSHOT), _volumes),
     keys.CHUNK: _inodes,
     keys.DENTRY: _inodes,
     keys.LISTING: _inodes,
@@ -176,8 +182,8 @@ def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
             after = pairs[-1][0]
             for key, value in pairs:
                 if of_key(txn, key, value) not in kept:
-                    if prefix == keys.CHUNK:
-                        _drop_slices(txn, value)
+                    if chunk := value if prefix == keys.CHUNK else history.saved_chunk(key, value):
+                        _drop_slices(txn, chunk)
                     txn.delete(key)
             yield
 

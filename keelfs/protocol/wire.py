@@ -181,6 +181,17 @@ def _check_repack(m: meta_pb2.Repack) -> None:
         raise FsError(errno.E2BIG, f"more than {repack.CHUNKS_MAX} chunks or {repack.EXTENTS_MAX} ranges")
 
 
+def _check_snapshot(m: meta_pb2.CreateSnapshot) -> None:
+    _check_name(m)
+    if len(m.path) + len(m.period) > PATH_BYTES_MAX:
+        raise FsError(errno.ENAMETOOLONG, f"a path has at most {PATH_BYTES_MAX} bytes")
+
+
+def _check_hold(m: meta_pb2.HoldSnapshot) -> None:
+    if len(m.hold) > NAME_BYTES_MAX:
+        raise FsError(errno.ENAMETOOLONG, f"the name of a hold has {len(m.hold)} characters")
+
+
 def _check_clone(m: meta_pb2.Clone) -> None:
     _check_name(m)
     if not m.cred.enforce:
@@ -303,6 +314,18 @@ def _clone(m: meta_pb2.Clone) -> ops.Op:
     return ops.Clone(Ino(m.ino), Ino(m.parent), m.name, decode_cred(m.cred))
 
 
+def _create_snapshot(m: meta_pb2.CreateSnapshot) -> ops.Op:
+    return ops.CreateSnapshot(Ino(m.ino), m.name, decode_cred(m.cred), m.path, m.scope, m.period)
+
+
+def _delete_snapshot(m: meta_pb2.DeleteSnapshot) -> ops.Op:
+    return ops.DeleteSnapshot(m.volume, m.number, decode_cred(m.cred))
+
+
+def _hold_snapshot(m: meta_pb2.HoldSnapshot) -> ops.Op:
+    return ops.HoldSnapshot(m.volume, m.number, m.hold, m.release, decode_cred(m.cred))
+
+
 class Change(NamedTuple):
     """A kind of change that clients send: its message's decoder, and the check of what must not enter the log (FsError)."""
 
@@ -335,6 +358,9 @@ CHANGES: Final = {  # by the name of the request's field
     "compact_chunk": Change(_compact_chunk, _check_compact),
     "repack": Change(_repack, _check_repack),
     "clone": Change(_clone, _check_clone),
+    "create_snapshot": Change(_create_snapshot, _check_snapshot),
+    "delete_snapshot": Change(_delete_snapshot),
+    "hold_snapshot": Change(_hold_snapshot, _check_hold),
 }
 _WITH_CRED: Final = frozenset(kind for kind in CHANGES if hasattr(getattr(meta_pb2.Request(), kind), "cred"))
 

@@ -21,7 +21,8 @@ from keelfs.core.cluster import succession
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Ino, Inode
-from keelfs.core.tree import trash, tree_removal
+from keelfs.core.ops import sweep
+from keelfs.core.tree import tree_removal
 from keelfs.metaserver.background.evictions import Evictions
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
@@ -69,7 +70,8 @@ class Sweeper:
 
     @property
     def handlers(self) -> Handlers:
-        return {**self._evictions.handlers, ops.RemoveTree: self._on_removed, ops.DropClone: self._on_removed}
+        removals: Handlers = {ops.RemoveTree: self._on_removed, ops.DropClone: self._on_removed}
+        return {**self._evictions.handlers, **removals, ops.DeleteSnapshot: lambda item, result: self._wake.set()}
 
     def _on_removed(self, item: Item, result: Result) -> None:
         self._evictions.on_changed(item, result)
@@ -150,7 +152,7 @@ class Sweeper:
 
     async def _sweep(self, volume: int) -> None:
         removed = 0
-        while trash.has_work(self._txn, volume, self._writes.now_ns):
+        while sweep.has_work(self._txn, volume, self._writes.now_ns):
             self._volume = volume
             if self._pace is not None:
                 await self._pace()

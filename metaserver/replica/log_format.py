@@ -259,7 +259,7 @@ def encode_service_op(item: raft_pb2.Item, op: ops.Op) -> None:
 
 def _encode_change(op: ops.Op) -> bytes:
     """Encode an operation that both clients and the service use: removing slices from the delete queue, restoring from the
-    trash."""
+    trash, snapshots."""
     request = meta_pb2.Request()
     match op:
         case ops.FinishDeletes():
@@ -275,6 +275,17 @@ def _encode_change(op: ops.Op) -> bytes:
             request.removexattr.SetInParent()
             request.removexattr.ino, request.removexattr.name = op.ino, op.name
             _write_cred(request.removexattr.cred, op.cred)
+        case ops.CreateSnapshot():
+            created = meta_pb2.CreateSnapshot(ino=op.ino, name=op.name, path=op.path, scope=op.scope, period=op.period)
+            request.create_snapshot.CopyFrom(created)
+            _write_cred(request.create_snapshot.cred, op.cred)
+        case ops.DeleteSnapshot():
+            request.delete_snapshot.volume, request.delete_snapshot.number = op.volume, op.number
+            _write_cred(request.delete_snapshot.cred, op.cred)
+        case ops.HoldSnapshot():
+            held = request.hold_snapshot
+            held.volume, held.number, held.hold, held.release = op.volume, op.number, op.hold, op.release
+            _write_cred(held.cred, op.cred)
         case _:
             raise TypeError(f"{type(op).__name__} is no operation of the service")
     return request.SerializeToString()

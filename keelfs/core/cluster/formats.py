@@ -17,7 +17,8 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Of a new cluster, and of a release that does not say which formats it supports.
 OLDEST: Final = codec.FORMAT_VERSION
-NEWEST: Final = 7
+SNAPSHOTS: Final = 8
+NEWEST: Final = SNAPSHOTS
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 

@@ -29,6 +29,7 @@ def check(state: State) -> Iterator[Violation]:
             used.update(number for number in (inode.acl, inode.default_acl) if number)
             yield from _inodes_acls(inode, lists)
     yield from names.strays(None)
+    used.update(number for inode in state.saved_inodes() for number in (inode.acl, inode.default_acl) if number)
     yield from _lists(state, lists, used)
 
 

@@ -17,6 +17,7 @@ from keelfs.core.invariants.numbers import above
 from keelfs.core.invariants.sorting import Sorted
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
+from keelfs.core.snapshots import history
 
 _INLINE = 1 << 31
 _KIND = (1 << 32) - 1
@@ -37,6 +38,7 @@ class Use(NamedTuple):
 def check(state: State) -> Iterator[Violation]:
     held = Sorted(20)
     yield from _chunks(state, held)
+    yield from _saved_chunks(state, held)
     yield from _slices(state, held)
 
 
@@ -56,7 +58,15 @@ def held_slices(state: State) -> Sorted:
     for key, value in state.pairs(keys.CHUNK):
         for _ in _hold(held, keys.number_at(key), keys.short_at(key, 9), extents.decode(value)):
             pass  # `check` reports the violations
+    for _ in _saved_chunks(state, held):
+        pass
     return held
+
+
+def _saved_chunks(state: State, held: Sorted) -> Iterator[Violation]:
+    for key, value in state.pairs(keys.VERSION):
+        if chunk := history.saved_chunk(key, value):
+            yield from _hold(held, keys.number_at(key), keys.short_at(key, 10), extents.decode(chunk))
 
 
 def _chunks(state: State, held: Sorted) -> Iterator[Violation]:

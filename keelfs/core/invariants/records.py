@@ -16,6 +16,7 @@ from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
 from keelfs.core.lock import locks
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
+from keelfs.core.snapshots import catalog, history
 from keelfs.core.space import budgets
 from keelfs.core.tree import orphan_mark
 
@@ -75,6 +76,13 @@ def _about(key: bytes, value: bytes) -> object:
     if key == keys.FORMAT:
         formats.require_known(number)
     return number
+
+
+def _version(key: bytes, value: bytes) -> object:
+    saved, (original, _) = history.decode_saved(value), keys.of_version(key)
+    if original[0] not in history.KINDS:
+        raise CorruptState("a version of a key that snapshots do not keep")
+    return None if saved.value is None else require(original, saved.value)
 
 
 def _plain(longest: int) -> Callable[[bytes, bytes], object]:
@@ -139,5 +147,14 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
     keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),
     keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),
+    keys.SNAPSHOT: _exactly(_U32 + 2, _value(catalog.decode)),
+    keys.SNAPSHOT_NAME: Kind(_U32 + _U64 + 1, _U32 + _U64 + NAME_MAX, _value(codec.decode_counter)),
+    keys.SNAPSHOT_AGE: _exactly(_U32 + 2 * _U64 + 1, _mark),
+    keys.SNAPSHOT_HEAD: _exactly(_U32 + _U64, _value(catalog.decode_head)),
+    keys.SNAPSHOT_SPACE: _exactly(_U32 + _U64, _value(catalog.decode_space)),
+    keys.DELETED_SNAPSHOT: _exactly(_U32 + _U64, lambda key, value: _mark(key, value[:1])),
+    keys.HISTORY: _exactly(_U64, _value(history.decode)),
+    keys.VERSION: Kind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
+    keys.CHANGED: Kind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
 }

@@ -15,6 +15,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.invariants.inode_table import NOWHERE, InodeTable
 from keelfs.core.invariants.records import require
 from keelfs.core.model import Inode, Session, Volume
+from keelfs.core.snapshots import history
 from keelfs.core.txn import ReadTxn
 
 
@@ -76,6 +77,12 @@ class State:
         """All inodes in full, for fields that the table does not have."""
         for key, value in self.pairs(keys.INODE):
             yield codec.decode_inode(keys.number_at(key), value)
+
+    def saved_inodes(self) -> Iterator[Inode]:
+        """The versions of inodes that snapshots keep."""
+        for key, value in self.pairs(keys.VERSION):
+            if key[9:10] == keys.INODE:
+                yield codec.decode_inode(keys.number_at(key), history.decode_saved(value).value or b"")
 
     def _read(self, prefix: bytes) -> None:
         count = 0

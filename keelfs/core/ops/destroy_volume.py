@@ -20,11 +20,14 @@ from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.drop_clone import drop
 from keelfs.core.session_closing import STEP_WORK, close
+from keelfs.core.snapshots import catalog, removal
 from keelfs.core.tree import inode_removal, tree_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: A session is as much work as this many of its locks.
 _SESSION_WORK: Final = 16
+#: Deleting a snapshot is as much work as this many inodes.
+_SNAPSHOT_WORK: Final = 8
 
 
 def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
@@ -35,6 +38,8 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
         _fence(txn, ctx, volume)
     if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):  # before `_empty`
         return Result(count=1)
+    if (result := _remove_snapshots(txn, ctx, op)).count:
+        return result
     work = tree_removal.TreeRemoval(txn, ctx, op.limit)
     _empty(txn, volume, work)
     for inode in _orphans(txn, volume, work.left):
@@ -62,6 +67,14 @@ def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
         if work >= STEP_WORK:
             return False
     return True
+
+
+def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
+    """One step. All are deleted before the first is removed, so that none passes its versions on. Holds do not count."""
+    numbers = list(islice(catalog.numbers(txn, op.volume), op.limit // _SNAPSHOT_WORK + 1))
+    for number in numbers:
+        catalog.delete(txn, catalog.known(txn, op.volume, number), ctx.version)
+    return Result(count=len(numbers)) if numbers else removal.step(txn, ctx, op.volume, op.limit)
 
 
 def _empty(txn: WriteTxn, volume: Volume, work: tree_removal.TreeRemoval) -> None:
@@ -95,6 +108,8 @@ def _finish(txn: WriteTxn, ctx: Context, volume: Volume) -> Result:
     ctx.accounting.close_volume(volume.id)
     if txn.get(keys.quarantine(volume.id)) is not None:
         txn.delete(keys.quarantine(volume.id))
+    if txn.get(keys.snapshot_head(volume.id, catalog.ANYWHERE)) is not None:
+        txn.delete(keys.snapshot_head(volume.id, catalog.ANYWHERE))
     txn.delete(keys.volume_name(volume.name))
     txn.delete(keys.volume(volume.id))
     return Result()

@@ -1,4 +1,4 @@
-"""sweep: one step of background deletion: the rest of removed trees (tree_removal.py), expired hours of the trash, and the
+"""sweep: one step of background deletion: deleted snapshots, the rest of removed trees (tree_removal.py), expired hours of the trash, and the
 trash itself if it was switched off and is empty.
 
 Or it evicts the entries of the trash that the leader names.
@@ -16,6 +16,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Result, Sweep
 from keelfs.core.errors import FsError
+from keelfs.core.snapshots import removal as snapshot_removal
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash, tree_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -33,6 +34,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
         evicted = [trash.evict(txn, ctx, work, op.volume, ino) for ino in op.victims if work.left > 0]
         arrivals = tuple([one for entries in evicted for one in entries])
         return Result(first=work.slices, count=len(evicted), arrivals=arrivals, survivors=tuple(work.survivors.values()))
+    if (result := snapshot_removal.step(txn, ctx, op.volume, op.limit)).count:
+        return result
     gone = trash.expire(txn, ctx, op.volume, op.limit)
     if gone:  # the leader has not yet checked which files are open there
         return Result(count=len(gone), arrivals=gone)
@@ -44,6 +47,11 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
         work.remove_tree(load_known(txn, ino), trail)
     ctx.accounting.reweigh_trees()  # later operations of this entry must not count the freed room twice
     return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()))
+
+
+def has_work(txn: ReadTxn, volume: int, now_ns: int) -> bool:
+    """Whether a Sweep would find something to do at this steady time."""
+    return snapshot_removal.has_work(txn, volume) or trash.has_work(txn, volume, now_ns)
 
 
 def _inodes(txn: ReadTxn, top: int) -> int:

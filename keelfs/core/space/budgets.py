@@ -12,12 +12,13 @@ Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
  - A removal is permanent if it is larger than a budget, or if a whole quota more than the budget still waits for eviction.
  - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
+ - What snapshots keep counts with the orphans.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -207,7 +208,12 @@ def reweigh(txn: WriteTxn, ino: int, one: Removal, weight: Usage) -> None:
         _count(txn, one, one.payers, plus(weight, one.weight, -1), 1)
 
 
-def _count(txn: WriteTxn, one: Removal, accounts: tuple[bytes, ...], weight: Usage, sign: int) -> None:
+def charge(txn: WriteTxn, volume: int, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
+    """Count what a snapshot keeps. It counts as an orphan does."""
+    _count(txn, Removal(Stage.ORPHAN, volume, 0, 0, weight, ()), accounts, weight, sign)
+
+
+def _count(txn: WriteTxn, one: Removal, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
     for account in accounts:
         budget = of_account(txn, account, one.volume).plus(one.stage, weight, sign)
         if budget.is_void:

@@ -1,0 +1,123 @@
+"""create_snapshot, delete_snapshot, hold_snapshot. Result: first = the snapshot's number, inode = its directory, if that exists.
+
+Creating writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry. Deleting
+makes it invisible at once; Sweep then frees what only it has kept. A snapshot outlives its directory.
+
+With `cred.enforce`, the caller must be root or own the directory. Only the service has snapshots of other scopes than USER.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from itertools import chain
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load_for, load_volume
+from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode.permission import is_owner
+from keelfs.core.model import Inode
+from keelfs.core.naming import MAKE, require_name
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots.catalog import ANYWHERE, SLOTS, Scope, Snapshot
+from keelfs.core.tree import directory, inode_creation
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+DIRECTORY_MAX: Final = 1024
+#: The other slots are for the service, and for deleted snapshots.
+VOLUME_MAX: Final = 30_000
+HOLDS_MAX: Final = 16
+_HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
+
+
+def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
+    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond DIRECTORY_MAX or VOLUME_MAX."""
+    inode = load_for(txn, ctx, op.ino)
+    if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period)):
+        raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
+    scope, root = Scope(op.scope), load_volume(txn, inode.volume).root
+    if not inode.is_dir:
+        raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
+    _require_owner(inode, op.cred)
+    require_name(op.name, MAKE)
+    if catalog.by_name(txn, inode.volume, inode.ino, op.name) is not None:
+        raise FsError(errno.EEXIST, "the directory has a snapshot of that name")
+    if not inode.nlink or (scope is not Scope.TASK and ctx.accounting.above(inode.ino)[-1] != root):
+        raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
+    if scope is Scope.USER:
+        _require_room(txn, inode)
+    payers = ctx.accounting.limited_above(inode.volume, inode.ino) if scope is Scope.USER else ()
+    number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
+    path = op.path if _leads_to(txn, root, op.path) == inode.ino else b""
+    times = ctx.wall_ns, ctx.entry_ns
+    one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period)
+    catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers))))
+    return Result(inode=inode, first=number)
+
+
+def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
+    """ENOENT, EPERM; EBUSY while it has a hold."""
+    one, inode = _find(txn, ctx, op)
+    if one.holds:
+        raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(one.holds)}; release them first")
+    catalog.delete(txn, one, ctx.version)
+    return Result(inode=inode, first=one.number)
+
+
+def hold(txn: WriteTxn, ctx: Context, op: HoldSnapshot) -> Result:
+    """Add or release a hold. Doing it twice changes nothing. ENOENT, EPERM, EINVAL; E2BIG beyond HOLDS_MAX."""
+    one, inode = _find(txn, ctx, op)
+    if not _HOLD.fullmatch(op.hold):
+        raise FsError(errno.EINVAL, "the name of a hold has 1 to 128 letters, digits and any of _ . : / @ -")
+    holds = {*one.holds} - {op.hold} if op.release else {*one.holds, op.hold}
+    if len(holds) > HOLDS_MAX:
+        raise FsError(errno.E2BIG, f"a snapshot has at most {HOLDS_MAX} holds")
+    catalog.store(txn, one._replace(holds=tuple(sorted(holds))))
+    return Result(inode=inode, first=one.number)
+
+
+def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tuple[Snapshot, Inode | None]:
+    """The snapshot, if the caller may change it, and its live directory."""
+    one = catalog.by_number(txn, ctx.volume or op.volume, op.number)
+    if one is None or (ctx.session and one.scope is Scope.TASK):
+        raise FsError(errno.ENOENT, "there is no such snapshot")
+    if ctx.session and one.scope is Scope.BACKUP:
+        raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it")
+    value = txn.get(keys.inode(one.directory))
+    inode = None if value is None else codec.decode_inode(one.directory, value)
+    _require_owner(inode or load_for(namespace.WithSnapshots(txn), ctx, namespace.root_of(one)), op.cred)
+    return one, inode
+
+
+def _require_owner(inode: Inode, cred: Cred) -> None:
+    if cred.enforce and not is_owner(inode, cred):
+        raise FsError(errno.EPERM, f"only root and uid {inode.uid}, who owns the directory, may change its snapshots")
+
+
+def _require_room(txn: ReadTxn, inode: Inode) -> None:
+    if directory.find(txn, inode.ino, namespace.NAME) is not None:
+        raise FsError(errno.EEXIST, "the directory has an entry .snapshots, which would hide its snapshots; rename it")
+    for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
+        if catalog.head(txn, inode.volume, number).total >= most:
+            raise FsError(errno.EDQUOT, f"a {what} has at most {most} snapshots; delete one")
+
+
+def _free_slot(txn: ReadTxn, volume: int) -> int:
+    if not namespace.is_live(inode_creation.counter(txn, keys.NEXT_INO)):
+        raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
+    last = catalog.head(txn, volume, ANYWHERE).last_slot
+    for slot in chain(SLOTS[last:], SLOTS[:last]):
+        if txn.get(keys.snapshot(volume, slot)) is None:
+            return slot
+    raise FsError(errno.EAGAIN, "too many deleted snapshots are still being removed; try again later")
+
+
+def _leads_to(txn: ReadTxn, root: int, path: bytes) -> int:
+    """The inode at a path from the volume's root, or 0."""
+    ino = root if path.startswith(b"/") else 0
+    for name in filter(None, path.split(b"/")):
+        entry = directory.find(txn, ino, name[:256]) if ino else None
+        ino = 0 if entry is None else entry.ino
+    return ino

@@ -1,0 +1,191 @@
+"""The live state with all snapshots in it, as `DIRECTORY/.snapshots/NAME`: a ReadTxn for queries, guards and clones.
+
+An inode of a snapshot has a number of its own, with the snapshot's slot in the upper bits. So clients treat it as any other
+inode, programs tell a file from its old version, and no table has to survive a takeover. Operations cannot reach these numbers,
+because they read the plain state.
+
+`.snapshots` can be looked up while the directory has a snapshot, but is not listed. A real entry of that name hides it.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterator
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode import ancestors
+from keelfs.core.model import DIRECTORY_SIZE, FIRST_COOKIE, Ino, Inode
+from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots.catalog import SLOTS, Scope, Snapshot
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.txn import ReadTxn
+
+NAME: Final = b".snapshots"
+#: Live inodes have lower numbers than 2 to this power.
+INO_BITS: Final = 48
+#: The slot of the directories `.snapshots`. The rest of such a number is the directory that has the snapshots.
+_LIST: Final = SLOTS.stop
+_DIRECTORY: Final = stat.S_IFDIR >> 12
+_LIVE: Final = bytes(2)
+_REMEMBERED_MAX: Final = 8192
+
+
+def number_in(slot: int, ino: int) -> Ino:
+    """The number of an inode in the snapshot with this slot."""
+    return Ino(slot << INO_BITS | ino)
+
+
+def list_of(directory: int) -> Ino:
+    """The number of a directory's `.snapshots`."""
+    return number_in(_LIST, directory)
+
+
+def root_of(snapshot: Snapshot) -> Ino:
+    return number_in(snapshot.slot, snapshot.directory)
+
+
+def is_live(ino: int) -> bool:
+    """False for `.snapshots` and everything below it."""
+    return not ino >> INO_BITS
+
+
+def split(ino: int) -> tuple[int, int]:
+    """The slot of a number, and the number that the inode has or had in the live state."""
+    return divmod(ino, 1 << INO_BITS)
+
+
+class WithSnapshots:
+    """Valid however `txn` changes between two calls. One thread at a time may use it."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self._views: dict[int, SnapshotView] = {}  # by the numbers of inodes that were found in a snapshot
+
+    def get(self, key: bytes, /) -> bytes | None:
+        if key[1:3] == _LIVE or key[0] not in history.KINDS:
+            value = self._txn.get(key)
+            return self._entry_of_list(key) if value is None and key[9:] == NAME else value
+        slot, ino = split(keys.number_at(key))
+        if slot == _LIST:
+            return self._in_list(ino, key)
+        if (view := self.view_of(number_in(slot, ino))) is None:
+            return None
+        value = view.get(_renumbered(key, 0))
+        return None if value is None else self._shown(view.snapshot, key, value)
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        if prefix[1:3] == _LIVE or prefix[0] not in history.KINDS or len(prefix) < len(keys.inode(0)):
+            return self._txn.scan(prefix, after)
+        slot, ino = split(keys.number_at(prefix))
+        if slot == _LIST:
+            return iter([pair for pair in self._listing(ino) if pair[0].startswith(prefix) and pair[0] > after])
+        if (view := self.view_of(number_in(slot, ino))) is None:
+            return iter(())
+        pairs = view.scan(_renumbered(prefix, 0), _renumbered(after, 0) if after else b"")
+        return ((_renumbered(key, slot), self._shown(view.snapshot, key, value)) for key, value in pairs)
+
+    # --- inside a snapshot ----------------------------------------------------------------------------------------------
+
+    def view_of(self, number: int) -> SnapshotView | None:
+        """The snapshot that an inode belongs to, if it still exists. A directory must be inside it. Whether a file is inside
+        is left to the guard: a session without one may read all files of its volume anyway."""
+        view = self._views.get(number)
+        if view is not None and self._txn.get(keys.snapshot_age(view.snapshot.volume, 0, 0, view.snapshot.number)):
+            return view
+        slot, ino = split(number)
+        owner = self._live(ino) or history.find(self._txn, ino)
+        snapshot = catalog.in_slot(self._txn, owner.volume, slot) if owner is not None and slot in SLOTS else None
+        if snapshot is None:
+            return None
+        view = SnapshotView(self._txn, snapshot)
+        inode = view.inode(ino)
+        passed = None if inode is None else self._way_up(view, inode) if inode.is_dir else [ino]
+        if passed is None:
+            return None
+        if len(self._views) >= _REMEMBERED_MAX:
+            self._views.clear()
+        self._views.update({number_in(slot, one): view for one in passed})
+        return view
+
+    def _way_up(self, view: SnapshotView, start: Inode) -> list[int] | None:
+        """The directories from `start` up to one that is known to be in the snapshot. None if there is no such way."""
+        snapshot, passed = view.snapshot, list[int]()
+        inode: Inode | None = start
+        while inode is not None:
+            passed.append(inode.ino)
+            known = self._views.get(number_in(snapshot.slot, inode.ino))
+            if inode.ino == snapshot.directory or (known is not None and known.snapshot.number == snapshot.number):
+                return passed
+            if len(passed) not in ancestors.LEVELS:
+                raise CorruptState(f"directory {inode.ino} is its own ancestor")
+            inode = None if inode.flags & catalog.LEFT_OUT[snapshot.scope] else view.inode(inode.parent)
+        return None
+
+    def _shown(self, snapshot: Snapshot, key: bytes, value: bytes) -> bytes:
+        """A value of a snapshot, with the inode numbers that it has here."""
+        kind, slot, ino = key[:1], snapshot.slot, split(keys.number_at(key))[1]
+        if kind in (keys.DENTRY, keys.LISTING):
+            return codec.with_entry_ino(value, number_in(slot, codec.entry_ino(value)))
+        if kind == keys.TREE:  # the limits of then do not apply now, nor do those above
+            account = codec.decode_account(value)
+            parent = 0 if ino == snapshot.directory else number_in(slot, account.parent)
+            return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)
+        if kind != keys.INODE:
+            return value
+        if ino == snapshot.directory:
+            return codec.with_parent(value, list_of(ino) if self._has_list(self._live(ino)) else 0)
+        parent = codec.decode_inode(ino, value).parent
+        return codec.with_parent(value, parent and number_in(slot, parent))
+
+    # --- `.snapshots` ---------------------------------------------------------------------------------------------------
+
+    def _live(self, ino: int) -> Inode | None:
+        value = self._txn.get(keys.inode(ino))
+        return None if value is None else codec.decode_inode(ino, value)
+
+    def _has_list(self, directory: Inode | None) -> bool:
+        if directory is None or not directory.nlink:
+            return False
+        newest = catalog.head(self._txn, directory.volume, directory.ino).newest
+        return bool(newest[Scope.USER] or newest[Scope.BACKUP])
+
+    def _entry_of_list(self, key: bytes) -> bytes | None:
+        directory = self._live(keys.number_at(key)) if key[:1] == keys.DENTRY else None
+        return codec.encode_dentry(list_of(directory.ino), _DIRECTORY, 0) if directory and self._has_list(directory) else None
+
+    def _in_list(self, ino: int, key: bytes) -> bytes | None:
+        directory = self._live(ino)
+        if directory is None or not self._has_list(directory):
+            return None
+        if key[:1] == keys.INODE:
+            return codec.encode_inode(self._list_inode(directory))
+        if key[:1] == keys.TREE:
+            return codec.encode_usage(0, 0, 0, 0, 0)
+        one = catalog.by_name(self._txn, directory.volume, ino, key[9:]) if key[:1] == keys.DENTRY else None
+        return None if one is None or one.scope is Scope.TASK else codec.encode_dentry(root_of(one), _DIRECTORY, one.number)
+
+    def _list_inode(self, directory: Inode) -> Inode:
+        """Everybody who may enter the directory may list its snapshots. Each has the permissions of its moment."""
+        head = catalog.head(self._txn, directory.volume, directory.ino)
+        newest = max(head.newest[Scope.USER], head.newest[Scope.BACKUP])
+        times = [catalog.known(self._txn, directory.volume, newest).created_ns] * 4
+        fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.total, DIRECTORY_SIZE, directory.volume, directory.ino, 0, 0)
+        return Inode._make((list_of(directory.ino), *fixed, newest + FIRST_COOKIE, *times, head.version, 0, 0, 0, 0, 0, 0))
+
+    def _listing(self, ino: int) -> list[tuple[bytes, bytes]]:
+        directory = self._live(ino)
+        found = catalog.of_directory(self._txn, directory.volume, ino) if directory is not None else []
+        return [
+            (keys.listing(list_of(ino), one.number), codec.encode_listing(root_of(one), _DIRECTORY, one.name))
+            for one in found
+            if one.scope is not Scope.TASK
+        ]
+
+
+def _renumbered(key: bytes, slot: int) -> bytes:
+    """A key of an inode, or the beginning of one, for the same inode in another slot."""
+    upper = slot.to_bytes(len(_LIVE))
+    key = key[:1] + upper + key[3:]
+    return key[:9] + upper + key[11:] if key[:1] == keys.LINK and len(key) > len(keys.links(0)) else key

@@ -1,0 +1,221 @@
+"""Saves the value of a key at its first change after a snapshot that contains its inode.
+
+Operations know nothing of this. They write through a Preserver, which remembers the values that they replace. After each
+operation it saves those that a snapshot needs. A saved chunk owns its slices and a saved inode its ACLs, as a clone's do; what
+the operation has just freed is taken back.
+
+An inode is in the snapshots of the directories above it that were created since its last change. Each change of its names is a
+change of the inode, and records the snapshots up to then in its history. So a file that was moved, linked or removed stays in
+exactly the snapshots that it had, and one that is younger than all snapshots costs no walk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.data import extents, slices
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode import acl_store, ancestors
+from keelfs.core.model import Inode, Usage
+from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope
+from keelfs.core.snapshots.history import History, Saved, Span
+from keelfs.core.space import budgets
+from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.write_buffer import merge
+
+#: One entry visits at most this many directories, and a file's names in at most _PARENTS_MAX. Then it assumes that any snapshot
+#: of the volume may contain the inode.
+_REACH: Final = 2 * ancestors.REACH
+_PARENTS_MAX: Final = 64
+#: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
+_WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
+_SHARED: Final = keys.INLINE + keys.DIGESTS + keys.ACL
+_ENTRIES: Final = keys.DENTRY + keys.LISTING
+_EVERY: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
+
+
+def is_needed(txn: ReadTxn, volume: int) -> bool:
+    """Whether an entry of this volume may change what a snapshot contains. 0: of any volume."""
+    if not volume:
+        return next(txn.scan(keys.SNAPSHOT), None) is not None
+    value = txn.get(keys.snapshot_head(volume, ANYWHERE))
+    return value is not None and catalog.decode_head(value).total > 0
+
+
+class _Before:
+    """The state before the current operation. Its scans name one inode."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        #: By the number in the key: the keys that the operation has written, with their earlier values.
+        self.replaced: dict[bytes, dict[bytes, bytes | None]] = {}
+
+    def get(self, key: bytes, /) -> bytes | None:
+        replaced = self.replaced.get(key[1:9], {})
+        return replaced[key] if key in replaced else self._txn.get(key)
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        replaced = self.replaced.get(prefix[1:9], {}).items()
+        return merge(
+            sorted([one for one in replaced if one[0].startswith(prefix) and one[0] > after]), self._txn.scan(prefix, after)
+        )
+
+    def inode(self, ino: int) -> Inode | None:
+        value = self.get(keys.inode(ino))
+        return None if value is None else codec.decode_inode(ino, value)
+
+
+class Preserver:
+    """A WriteTxn for the entry of this version. Its own snapshots show the state at its end, so they need nothing saved."""
+
+    def __init__(self, txn: WriteTxn, version: int) -> None:
+        self._txn = txn
+        self.get, self.scan = txn.get, txn.scan
+        self._last = catalog.first_number(version) - 1
+        self._before = _Before(txn)
+        self._histories: dict[int, History | None] = {}  # those that are up to date
+        self._containing: dict[int, tuple[Span, ...]] = {0: ()}  # by directory; no operation can change this
+        self._charges: dict[tuple[int, int], Usage] = {}
+
+    def put(self, key: bytes, value: bytes, /) -> None:
+        if key[0] in _WATCHED:
+            self._remember(key)
+        self._txn.put(key, value)
+
+    def delete(self, key: bytes, /) -> None:
+        if key[0] in _WATCHED:
+            self._remember(key)
+        self._txn.delete(key)
+
+    def _remember(self, key: bytes) -> None:
+        replaced = self._before.replaced.setdefault(key[1:9], {})
+        if key not in replaced:
+            replaced[key] = self.get(key)
+
+    def discard(self) -> None:
+        """Let snapshots see the changes since the last call."""
+        self._before.replaced.clear()
+        self._histories.clear()
+
+    def save(self) -> None:
+        """Save what snapshots need of the values that were replaced since the last call."""
+        for number, replaced in self._before.replaced.items():
+            ino = int.from_bytes(number)
+            for key, old in replaced.items():
+                if key[:1] == keys.HISTORY:
+                    self._histories.pop(ino, None)
+                elif key[0] not in _SHARED and (new := self.get(key)) != old:
+                    if ino not in self._histories:
+                        self._histories[ino] = self._updated(ino)
+                    if (found := self._histories[ino]) is not None and _is_seen(found, key, old, new):
+                        self._save_once(key, old, found)
+        self._before.replaced.clear()
+        while self._charges:
+            (volume, snapshot), more = self._charges.popitem()
+            catalog.charge(self._txn, volume, snapshot, more)
+
+    # --- which snapshots contain an inode -----------------------------------------------------------------------------
+
+    def _updated(self, ino: int) -> History | None:
+        """The history of an inode that is changing. If it is in further snapshots by now, this saves the inode for them."""
+        txn, inode = self._txn, self._before.inode(ino)
+        if inode is None:
+            return None
+        old, volume = history.find(txn, ino), inode.volume
+        first = max(catalog.first_number(inode.version), old.newest + 1 if old else 0)
+        if first > catalog.head(txn, volume, ANYWHERE).newest[0]:
+            return old
+        spans = self._of_directory(ino) if inode.is_dir else self._inherited(inode, self._of_parents(inode))
+        added = {span: number for span in self._clipped(spans, first) if (number := history.newest_in(txn, volume, span))}
+        if not added:
+            return old
+        kept = [span for span in (old.spans if old else ()) if history.newest_in(txn, volume, span)]
+        new = History(volume, max(added.values()), inode.next_cookie, history.joined(txn, volume, [*kept, *added]))
+        history.store(txn, ino, old, new)
+        self._save(keys.inode(ino), codec.encode_inode(self._with_own_acls(inode)), new)
+        for number in sorted({*added.values()} - {new.newest}):  # so that a diff finds the inode among its own snapshots
+            history.note_change(txn, volume, keys.inode(ino), number)
+        return new
+
+    def _clipped(self, spans: tuple[Span, ...], first: int) -> list[Span]:
+        clipped = [Span(one.directory, one.scope, max(one.first, first), min(one.last, self._last)) for one in spans]
+        return [one for one in clipped if one.first <= one.last]
+
+    def _inherited(self, inode: Inode, spans: tuple[Span, ...]) -> tuple[Span, ...]:
+        """Those snapshots of an inode's directories that contain the inode as it is now."""
+        if not spans:
+            return ()
+        clipped = self._clipped(spans, catalog.first_number(inode.version))
+        return tuple([one for one in clipped if one.directory == ANYWHERE or not inode.flags & LEFT_OUT[Scope(one.scope)]])
+
+    def _of_parents(self, inode: Inode) -> tuple[Span, ...]:
+        parents = list(islice(ancestors.parents_of(self._before, inode), _PARENTS_MAX + 1))
+        if len(parents) == 1:
+            return self._of_directory(parents[0])
+        if len(parents) > _PARENTS_MAX:
+            return _EVERY
+        return history.joined(self._txn, inode.volume, [span for parent in parents for span in self._of_directory(parent)])
+
+    def _of_directory(self, ino: int) -> tuple[Span, ...]:
+        """All snapshots that contain a directory."""
+        txn, chain = self._txn, list[Inode]()
+        while (spans := self._containing.get(ino)) is None and len(self._containing) + len(chain) < _REACH:
+            if (inode := self._before.inode(ino)) is None:
+                raise CorruptState(f"directory {ino} is referenced but missing")
+            chain.append(inode)
+            ino = inode.parent
+        if spans is None:
+            spans = _EVERY
+        for inode in reversed(chain):
+            spans = self._inherited(inode, spans)
+            if (value := txn.get(keys.snapshot_head(inode.volume, inode.ino))) is not None:
+                newest = catalog.decode_head(value).newest
+                spans += tuple([Span(inode.ino, scope, 0, last) for scope, last in enumerate(newest) if last])
+            if (past := history.find(txn, inode.ino)) is not None:
+                spans += past.spans
+            if len(spans) > history.SPANS_MAX:
+                spans = history.joined(txn, inode.volume, spans)
+            self._containing[inode.ino] = spans
+        return spans
+
+    # --- saving -------------------------------------------------------------------------------------------------------
+
+    def _save_once(self, key: bytes, old: bytes | None, of: History) -> None:
+        if history.version_for(self._txn, key, of.newest) is None:
+            self._save(key, old, of)
+            if old is not None and key[:1] == keys.CHUNK:
+                self._own_slices(old)
+
+    def _save(self, key: bytes, value: bytes | None, of: History) -> None:
+        history.save(self._txn, key, of.newest, Saved(of.volume, value))
+        charged = self._charges.get((of.volume, of.newest), budgets.NOTHING)
+        self._charges[of.volume, of.newest] = budgets.plus(charged, history.weight(key, value))
+
+    def _own_slices(self, chunk: bytes) -> None:
+        held, before = extents.slices(chunk), self._before
+        inline = {one.slice: data for one in held if one.inline and (data := before.get(keys.inline(one.slice))) is not None}
+        slices.regain(self._txn, held, inline)
+        for key in [keys.digests(one.slice) for one in held if not one.inline]:
+            if (digests := before.get(key)) is not None and self.get(key) is None:
+                self._txn.put(key, digests)
+
+    def _with_own_acls(self, inode: Inode) -> Inode:
+        """An ACL that the operation has deleted comes back under a new number."""
+        if not (inode.acl or inode.default_acl):
+            return inode
+        access, default = [
+            number and acl_store.use(self._txn, inode.volume, acl_store.kept(self._before, number).value)
+            for number in (inode.acl, inode.default_acl)
+        ]
+        return inode._replace(acl=access, default_acl=default)
+
+
+def _is_seen(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:
+    """Whether a snapshot would see this change of a key. The inode itself is saved with its history."""
+    if key[0] in _ENTRIES:
+        return any(value is not None and history.cookie_of(key, value) < of.horizon for value in (old, new))
+    return key[:1] != keys.INODE

@@ -1,0 +1,109 @@
+"""Removes deleted snapshots in steps. Each version that is saved under one goes to the next older snapshot that contains its
+inode and has no version of its own. Without such a snapshot, the version is dropped, and releases its slices and ACLs.
+
+The work is in proportion to the changes that followed the snapshot.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context
+from keelfs.core.data import extents, slices
+from keelfs.core.entry import Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode import acl_store
+from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots.history import History, Saved
+from keelfs.core.space import budgets
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: A key is as much work as this many inodes of a removed tree, and this many slices are as much as one.
+_KEY_WORK: Final = 3
+_SLICES_PER_INODE: Final = 3
+
+
+def has_work(txn: ReadTxn, volume: int) -> bool:
+    return next(txn.scan(keys.deleted_snapshots(volume)), None) is not None
+
+
+def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
+    """Go on with the oldest deleted snapshot, for as long as removing `limit` inodes takes.
+
+    Result: count = keys dealt with, 0 if no snapshot is being removed. first = slices put into the delete queue."""
+    marker, value = next(txn.scan(keys.deleted_snapshots(volume)), (b"", b""))
+    if not marker:
+        return Result()
+    number, after = keys.number_at(marker, 5), value[len(codec.MARK) :]
+    removal = _Removal(txn, ctx, volume, number)
+    prefix = keys.changes(number)
+    page = [key for key, _ in islice(txn.scan(prefix, prefix + after), limit // _KEY_WORK + 1)]
+    done = 0
+    for done, noted in enumerate(page, 1):
+        txn.delete(noted)
+        removal.pass_on(noted[len(prefix) :])
+        if removal.work >= limit:
+            break
+    removal.settle()
+    # Changes may save further versions until their inode's turn has come. So the work ends with an empty scan from the start.
+    if page or after:
+        txn.put(marker, codec.MARK + (page[done - 1][len(prefix) :] if page else b""))
+    else:
+        txn.delete(marker)
+        txn.delete(keys.snapshot(volume, catalog.slot_of(number)))
+    return Result(first=removal.queued, count=max(done, 1))
+
+
+class _Removal:
+    """One step in the removal of the snapshot `number`."""
+
+    def __init__(self, txn: WriteTxn, ctx: Context, volume: int, number: int) -> None:
+        self._txn = txn
+        self._ctx = ctx
+        self._volume = volume
+        self._number = number
+        self._charges = {number: budgets.NOTHING}
+        self.work = 0
+        self.queued = 0
+
+    def pass_on(self, key: bytes) -> None:
+        txn, ino = self._txn, keys.number_at(key)
+        found = history.find(txn, ino)
+        spans = [one._replace(last=min(one.last, self._number)) for one in (found.spans if found else ())]
+        older = sorted({history.newest_in(txn, self._volume, one) for one in spans} - {0})
+        self.work += _KEY_WORK + len(spans)
+        if (value := txn.get(keys.version(key, self._number))) is not None:
+            self._move(key, history.decode_saved(value), older[-1] if older else 0)
+        if key[:1] == keys.INODE and found is not None:
+            for number in older:
+                history.note_change(txn, self._volume, key, number)
+            if found.newest == self._number:
+                history.store(txn, ino, found, self._back_to(key, found, older[-1]) if older else None)
+
+    def _move(self, key: bytes, version: Saved, heir: int) -> None:
+        txn, weight = self._txn, history.weight(key, version.value)
+        read = history.version_for(txn, key, heir) if heir else None
+        txn.delete(keys.version(key, self._number))
+        self._charges[self._number] = budgets.plus(self._charges[self._number], weight, -1)
+        if read is not None and read[0] == self._number:
+            history.save(txn, key, heir, version)
+            self._charges[heir] = budgets.plus(self._charges.get(heir, budgets.NOTHING), weight)
+        elif version.value is not None and key[:1] == keys.CHUNK:
+            self.queued += slices.release(txn, self._ctx, self._volume, extents.slices(version.value))
+        elif version.value is not None and key[:1] == keys.INODE:
+            acl_store.disuse_all(txn, codec.decode_inode(keys.number_at(key), version.value))
+        if version.value is not None and key[:1] == keys.CHUNK:
+            self.work += extents.work(version.value) // _SLICES_PER_INODE
+
+    def _back_to(self, key: bytes, old: History, newest: int) -> History:
+        read = history.version_for(self._txn, key, newest)
+        if read is None or read[1].value is None:
+            raise CorruptState(f"snapshot {newest} has lost inode {keys.number_at(key)}")
+        spans = tuple([one._replace(last=min(one.last, newest)) for one in old.spans if one.first <= newest])
+        return History(old.volume, newest, codec.decode_inode(keys.number_at(key), read[1].value).next_cookie, spans)
+
+    def settle(self) -> None:
+        for number, more in self._charges.items():
+            catalog.charge(self._txn, self._volume, number, more)
