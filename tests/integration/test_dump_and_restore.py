@@ -205,3 +205,26 @@ def highest_memory(pid: int) -> int:
     """Bytes that a process had resident at most."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return int(next(line for line in lines if line.startswith("VmHWM:")).split()[1]) << 10
+
+
+@pytest.mark.soak
+def test_a_load_and_a_restore_name_the_files_that_lack_data(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start_mounted()
+        (cluster.mountpoint / "damaged").write_bytes(os.urandom(1 << 20))
+        sync_file_system(cluster.mountpoint)
+        lost = list((home / "objects" / "test" / "chunks").rglob("*_*_*"))
+        (cluster.mountpoint / "intact").write_bytes(os.urandom(1 << 20))
+        sync_file_system(cluster.mountpoint)
+        keelfs("volume", "dump", cluster.url, home / "dump")
+        keelfs("volume", "backup", "run", cluster.url)
+        keelfs("volume", "load", home / "dump", cluster.url_of("whole"))
+        for path in lost:
+            path.unlink()
+        for done in (
+            keelfs("volume", "load", home / "dump", cluster.url_of("loaded"), check=False),
+            keelfs("volume", "backup", "restore", cluster.store, cluster.url_of("restored"), "--volume", "test", check=False),
+        ):
+            assert done.returncode == 3, done.stderr
+            assert "/damaged" in done.stderr
+            assert "/intact" not in done.stderr

@@ -127,7 +127,7 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
             store = json.loads(client.volumes()[0].settings_json)["store"]
         copy = cluster.url_of("copy")
         restored = cluster.keelfs("volume", "backup", "restore", store, copy, "--volume", cluster.url.rpartition("/")[2])
-        assert f"keelfs fsck {copy}" in restored.stderr
+        assert "lacks data" not in restored.stderr
         assert contents_of(cluster.mount("copy", url=copy) / "d") == contents
         assert "inodes in all volumes" in cluster.keelfs("fsck", copy).stdout
         assert " ago" in cluster.keelfs("status", cluster.url).stdout

@@ -12,9 +12,10 @@ import typer
 
 from keelfs.admin.backup import backups
 from keelfs.admin_client import asked
-from keelfs.base.console import advise_fsck, byte_progress, command, emit_json, emit_table, say, size_text, time_text
+from keelfs.base.console import byte_progress, command, emit_json, emit_table, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.loaded_data import require_data
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import volume_of
@@ -145,4 +146,4 @@ def restore(
         when = time_text(int(chosen.created_s) * 10**9)[:19]
         say(f"volume {name} is restored to its state at {when} UTC, with {done.nodes} files and directories")
         say(f"mount it with: {command('mount', url)} MOUNTPOINT")
-    advise_fsck("backup", url)
+    require_data(url, admin_at)

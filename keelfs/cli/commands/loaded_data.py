@@ -1,0 +1,46 @@
+"""What `keelfs volume load` and `keelfs volume backup restore` do last: check that the store has the new volume's data."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+import typer
+
+from keelfs.admin_client import admin, asked
+from keelfs.base.console import byte_progress, command, fail, say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import VolumeUrl
+
+if TYPE_CHECKING:
+    from keelfs.admin.fsck.findings import Findings
+
+
+def require_data(url: str, admin_at: str) -> None:
+    """Check the volume as `keelfs fsck` does. Exits with PARTIAL if data is missing, or could not be checked."""
+    from keelfs.admin.fsck.findings import Findings
+    from keelfs.admin.fsck.run import FsckOptions, run
+    from keelfs.admin.fsck.source import LiveCluster
+
+    try:
+        with asked(url, admin_at) as client:
+            source = LiveCluster(client, partial(admin, target=url))
+            found = run(source, FsckOptions(VolumeUrl.parse(url).volume), byte_progress, say)
+    except ClientError as error:
+        found = Findings(trouble=[str(error)])
+    report(found, url)
+
+
+def report(found: Findings, url: str) -> None:
+    """Name the files that lack data, on stderr. Exits with PARTIAL unless the check was complete and found nothing."""
+    if paths := sorted({path for one in found.found for path in one.paths}):
+        more = ", and perhaps others" if found.counts.total() > len(found.found) else ""
+        fail(f"the store lacks data of these files{more}; reading that data gives EIO:")
+        for path in paths:
+            say(f"    {path}")
+    for text in found.trouble:
+        fail(f"the file data was not checked: {text}")
+    if found.exit_code:
+        fail(f"the volume exists, but may be incomplete; see the details with: {command('fsck', url)}")
+        raise typer.Exit(ExitCode.PARTIAL)
