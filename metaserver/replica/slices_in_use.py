@@ -1,7 +1,7 @@
 """Lists the slices that the state needs at one index, for garbage collection (docs/internals/objects.md).
 
-`keelfs gc` deletes every slice that is missing here. If anything other than a chunk's extents ever refers to slices, it must be
-added to this list.
+`keelfs gc` deletes every slice that is missing here. If anything other than a live or saved chunk ever refers to slices,
+it must be added to this list.
 
 An unreadable state raises CorruptState, and the list is not completed.
 
@@ -11,14 +11,16 @@ The state is read from a view, in a worker thread, and returned in pieces; memor
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
-from keelfs.core.cluster.chosen import Chosen
+from keelfs.core.cluster.chosen import Chosen, Part
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Inode
+from keelfs.core.snapshots import history
 from keelfs.metaserver.store.view import View
 from keelfs.protos import admin_pb2
 
@@ -44,11 +46,16 @@ def pieces(view: View, *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUs
         piece.source_index, piece.source_ns = at.index, at.now_ns
     wanted = Chosen(view, at.store.only if at is not None and at.store is not None else ())
     ino = volume = 0
-    for key, value in view.scan(keys.CHUNK):
-        found = [one for one in extents.slices(value) if not one.inline]
+    for key, value in chain(view.scan(keys.CHUNK), view.scan(keys.VERSION)):
+        is_live = key[:1] == keys.CHUNK
+        chunk = value if is_live else history.saved_chunk(key, value) or extents.EMPTY
+        found = [one for one in extents.slices(chunk) if not one.inline]
         piece.used.extend([one.slice for one in found])
         if copies and found:
-            if keys.number_at(key) != ino:
+            if not is_live:  # the file may have been in a chosen directory, wherever it is now
+                volume = history.decode_saved(value).volume
+                volume = 0 if wanted.part(volume) is Part.NONE else volume
+            elif keys.number_at(key) != ino:
                 ino = keys.number_at(key)
                 inode = _inode(view, ino)
                 volume = inode.volume if wanted.has(inode) else 0

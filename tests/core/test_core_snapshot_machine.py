@@ -19,6 +19,8 @@ from keelfs.core.entry import ROOT, Item, Result
 from keelfs.core.inode import acl, inode_flags
 from keelfs.core.model import CHUNK_BYTES, Ino, Inode, Limits
 from keelfs.core.ops import sweep
+from keelfs.core.repair import plan
+from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.snapshots import catalog, history, namespace
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope
 from keelfs.core.snapshots.namespace import WithSnapshots
@@ -150,11 +152,20 @@ class Run:
 
     def require_nothing_else_kept(self) -> None:
         """Every saved chunk is one that a snapshot shows."""
-        needed = {(plain.ino, index, extents.encode(row)) for copy in self.copies.values() for plain, contents, _ in copy.values()
+        needed = {(plain.ino, index, extents.encode(row)) for one in self.copies.values() for plain, contents, _ in one.values()
                   if plain.is_reg for index, row in contents[0].items()}  # fmt: skip
         for key, value in self.world.txn.scan(keys.VERSION):
             if (chunk := history.saved_chunk(key, value)) and extents.slices(chunk):
                 assert (keys.number_at(key), keys.short_at(key, 10), chunk) in needed
+
+    def require_repair_keeps_all(self) -> None:
+        """The stages that count owners, uses of ACLs and budgets find nothing to free."""
+        assert invariants.check(self.world.txn) == []
+        planned = PlannedChanges(self.world.txn)
+        for numbers, stage in plan.STAGES:
+            if numbers & {12, 21, 48}:
+                stage(planned, invariants.State(planned), Notes())
+        assert planned.changes() == []
 
     def require_diff_finds_changes(self) -> None:
         """An inode that has changed since a snapshot is noted under a snapshot of the same directory from there on."""
@@ -178,6 +189,7 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[str]:
     one.sweep()
     one.compare()
     one.require_diff_finds_changes()
+    one.require_repair_keeps_all()
     if is_exact:
         one.require_nothing_else_kept()
     for number in one.random.sample(sorted(one.copies), len(one.copies)):

@@ -206,13 +206,12 @@ def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findi
 
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
     """All files that use each of these slices."""
-    found: dict[int, list[int]] = {number: [] for number in slices}
-    for key, value in state.pairs(keys.CHUNK):
-        ino = keys.number_at(key)
+    found: dict[int, dict[int, None]] = {number: {} for number in slices}
+    for ino, value in state.all_chunks():
         for one in extents.slices(value):
-            if one.slice in found and found[one.slice][-1:] != [ino]:
-                found[one.slice].append(ino)
-    return found
+            if one.slice in found:
+                found[one.slice][ino] = None
+    return {number: list(files) for number, files in found.items()}
 
 
 def _restore(

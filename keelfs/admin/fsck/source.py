@@ -26,6 +26,7 @@ from keelfs.core.data import extents
 from keelfs.core.entry import Repair
 from keelfs.core.model import KeyChange
 from keelfs.core.ops.repair import digest
+from keelfs.core.snapshots import history
 from keelfs.metaserver.replica import log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
@@ -111,8 +112,8 @@ class LiveCluster:
             with open_image(file) as reader:
                 for run in state_stream.decode(reader.chunks()):
                     for key, value in run:
-                        if key[:1] == keys.CHUNK:
-                            found.update(one.slice for one in extents.slices(value) if one.slice in slices)
+                        if chunk := value if key[:1] == keys.CHUNK else history.saved_chunk(key, value):
+                            found.update(one.slice for one in extents.slices(chunk) if one.slice in slices)
         return found
 
     def carry_out(self, op: Repair) -> None:

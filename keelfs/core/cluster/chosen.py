@@ -50,9 +50,7 @@ class Chosen:
         """Whether this file's data is copied."""
         if not self._choice:
             return True
-        part = self._parts.get(inode.volume)
-        if part is None:
-            part = self._parts[inode.volume] = self._part(inode.volume)
+        part = self.part(inode.volume)
         if part is not Part.SOME:
             return part is Part.ALL
         if inode.nlink > ancestors.REACH and not inode.is_dir:
@@ -60,9 +58,13 @@ class Chosen:
         limit = len(self._below) + ancestors.REACH
         return any(len(self._below) > limit or self.has_directory(one) for one in ancestors.parents_of(self._txn, inode))
 
-    def _part(self, volume: int) -> Part:
-        value = self._txn.get(keys.volume(volume))
-        return of_volume(self._choice, codec.decode_volume(volume, value).name) if value is not None else Part.NONE
+    def part(self, volume: int) -> Part:
+        if volume not in self._parts:
+            value = self._txn.get(keys.volume(volume))
+            self._parts[volume] = (
+                Part.NONE if value is None else of_volume(self._choice, codec.decode_volume(volume, value).name)
+            )
+        return self._parts[volume]
 
     def has_directory(self, ino: int) -> bool:
         """Whether a directory is chosen or below a chosen one. False if it no longer exists."""

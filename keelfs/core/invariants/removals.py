@@ -11,6 +11,7 @@ from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.inode.usage import cost_of
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.model import Inode, Usage
+from keelfs.core.snapshots import catalog
 from keelfs.core.space import budgets
 from keelfs.core.space.budgets import Budget, Stage
 
@@ -52,6 +53,11 @@ def differences(state: State) -> Differences:
         for account in one.payers:
             budget = sums.get(account, Budget(one.volume)).plus(one.stage, weight)
             sums[account] = budget._replace(turns=max(budget.turns, one.turn)) if account[:1] == keys.LEDGER else budget
+    for _, value in state.pairs(keys.SNAPSHOT):
+        snapshot = catalog.decode(value)
+        if space := state.get(keys.snapshot_space(snapshot.volume, snapshot.number)):
+            for account in map(keys.tree, snapshot.payers):
+                sums[account] = sums.get(account, Budget(snapshot.volume)).plus(Stage.ORPHAN, catalog.decode_space(space))
     counted |= {keys.budget(account): budgets.encode_budget(one) for account, one in sums.items() if not one.is_void}
     for key, value in chain(state.pairs(keys.BUDGET), state.pairs(keys.QUEUE)):
         if (right := counted.pop(key, None)) != value:

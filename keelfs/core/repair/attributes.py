@@ -28,7 +28,7 @@ _GROUP_BITS: Final = 0o070
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     _repair_symlinks(planned, state, notes)
     lists = _good_lists(planned, state, notes)
-    uses: Counter[int] = Counter()
+    uses = Counter(number for one in state.saved_inodes() for number in (one.acl, one.default_acl) if number)
     found: dict[int, list[tuple[bytes, int]]] = {}
     for key, value in state.pairs(keys.XATTR):
         ino = keys.number_at(key)

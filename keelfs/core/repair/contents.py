@@ -52,6 +52,10 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
         ends = [index * CHUNK_BYTES + one.pos + one.length for one in chunk if one.slice != ZEROS]
         if ends and ends[-1] > state.inodes.size[row]:
             sizes[ino] = max(sizes.get(ino, 0), ends[-1])
+    for _, value in state.saved_chunks():
+        for held in extents.slices(value):
+            owners[held.slice] += 1
+            kinds.setdefault(held.slice, (held.size, held.inline))
     _repair_inodes(planned, state, covered, sizes, notes)
     _repair_slices(planned, state, kinds, owners)
 
@@ -62,7 +66,7 @@ def _agreed_sizes(state: State) -> dict[int, int]:
     shared = {keys.number_at(key) for key, _ in state.pairs(keys.SLICE_REFS)}
     if not shared:
         return {}
-    votes = Counter(one for _, value in state.pairs(keys.CHUNK) for one in extents.slices(value) if one.slice in shared)
+    votes = Counter(one for _, value in state.all_chunks() for one in extents.slices(value) if one.slice in shared)
     return {one.slice: one.size for one, count in reversed(votes.most_common()) if count > 1}
 
 
