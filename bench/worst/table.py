@@ -387,6 +387,7 @@ WORST: Final[dict[str, Row]] = {
     "rmdir": _rmdir,
     "rename": _rename,
     "list_removed": _once("list_removed"),
+    "list_snapshots": _once("list_snapshots", lambda w: {"ino": w.top}),
     "acquire_lease": _acquire_lease,
     **_rows("commit_slices Recharge", _commit_slices),
     "setattr": _setattr,

@@ -27,7 +27,9 @@ from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import mode_of
+from keelfs.client.files.namespace import cred_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
+from keelfs.client.snapshots import Snapshot, Snapshots
 from keelfs.client.volume_url import VolumeUrl
 
 if TYPE_CHECKING:
@@ -433,6 +435,44 @@ class AsyncVolume:
         with OsErrors(src, dst):
             paths = await self._paths()
             await paths.at(src, clone, follow=False)
+
+    # snapshots
+
+    async def create_snapshot(self, path: AnyPath, name: str) -> None:
+        """Keep a directory tree as it is now. It appears in `path`/.snapshots/`name`."""
+        await self._with_snapshots(path, lambda at: at.create(os.fsencode(name)))
+
+    async def snapshots(self, path: AnyPath = "/") -> list[Snapshot]:
+        """The snapshots of a directory, and those of removed directories at or below `path`. The oldest comes first."""
+        return await self._with_snapshots(path, Snapshots.all)
+
+    async def delete_snapshot(self, path: AnyPath, name: str) -> None:
+        """Delete a snapshot. One with a hold is EBUSY."""
+        await self._with_snapshots(path, lambda at: at.delete(os.fsencode(name)))
+
+    async def hold_snapshot(self, path: AnyPath, name: str, hold: str = "keep") -> None:
+        """Protect a snapshot from deletion, until `hold` is released."""
+        await self._with_snapshots(path, lambda at: at.hold(os.fsencode(name), hold))
+
+    async def release_snapshot(self, path: AnyPath, name: str, hold: str = "keep") -> None:
+        """Remove a hold from a snapshot, if it has it."""
+        await self._with_snapshots(path, lambda at: at.hold(os.fsencode(name), hold, release=True))
+
+    @on_loop
+    async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]]) -> T:
+        with OsErrors(path):
+            paths, ino = await self._paths(), 0
+            if await names.found(paths, path) is None:  # snapshots outlive their directory
+                way = [one for one in encoded(path).split(b"/") if one != b"."]
+            else:
+                place = await paths.place(path, follow=True)
+                ino = place._replace(needs_directory=True).existing().ino
+                way = [*place.way, b"" if place.name in DOTS else place.name]
+            if work is not Snapshots.all:
+                paths.require_writable()
+                await paths.files.syncfs()
+            whole = b"/" + b"/".join(filter(None, [self._connection.config.url.subdir, *way]))
+            return await work(Snapshots(paths.client.meta, cred_of(paths.caller), whole, ino))
 
     # extended attributes and ACLs
 

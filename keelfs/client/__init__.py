@@ -5,6 +5,7 @@ Each row imports only from the rows below it:
     cache_member.py                      `keelfs client cache`: a member of a cache group without a file system
     assembly.py                          builds the parts, and shuts them down
     squash.py, warmup/, statistics/      features that are added to a file system
+    snapshots.py                         (in the same row) creates, lists and deletes snapshots
     filesystem.py, lease/                the file system; changes under exclusive leases
     files/                               its operations: names, attributes, open files, locks, listings
     data/, cache/                        reads and writes of file data; the caches of metadata

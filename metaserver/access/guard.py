@@ -227,7 +227,7 @@ def _rename(guard: Guard, m: pb.Rename) -> None:
         guard.require(m.parent, EXEC)
 
 
-def _list_removed(guard: Guard, m: pb.ListRemoved) -> None:
+def _list_own(guard: Guard, m: pb.ListRemoved | pb.ListSnapshots) -> None:
     if guard.grant.squash:
         m.cred.uid = guard.grant.users[0]
 
@@ -331,7 +331,8 @@ RULES: Final[dict[str, RequestRule]] = {
     "readdir": RequestRule(_R, {"ino": (READ,)}, _readdir),
     "open": RequestRule(_R, more=_open),
     **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), RequestRule(_R, {"ino": _CONTENTS})),
-    "list_removed": RequestRule(_R, more=_list_removed),
+    "list_removed": RequestRule(_R, more=_list_own),
+    "list_snapshots": RequestRule(_R, {"ino": _PARENT}, _list_own),
     "join_group": RequestRule(_R),
     "probe_store": RequestRule(_R, more=_probe_store),
     "getxattr": RequestRule(_R, {"ino": ()}, _getxattr),

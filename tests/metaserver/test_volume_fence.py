@@ -72,6 +72,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
         pb.CopyRange(ino=t.own_file, ino2=t.file, length=3),
     ],
     "tmpfile": lambda t: [pb.TmpFile(parent=t.root, mode=0o644)],
+    "list_snapshots": lambda t: [pb.ListSnapshots(ino=t.root)],
     "set_flags": lambda t: [pb.SetFlags(ino=t.file, flags=0x10)],
     "check_copy": lambda t: [pb.CheckCopy(ino=t.file, slice=t.doomed, pos=[0], len=[3], digest=bytes(32))],
     "compact_chunk": lambda t: [pb.CompactChunk(ino=t.file, slice=1, pos=[0], len=[3], digest=bytes(32))],

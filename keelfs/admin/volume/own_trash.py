@@ -32,7 +32,7 @@ _DIR: Final = 0o4
 def opened(url: VolumeUrl, access: Access) -> Iterator[OwnTrash]:
     """What was removed below the directory of the URL. Raises ClientError."""
     with asyncio.Runner() as runner:
-        client, top = runner.run(_connect(url, access))
+        client, top = runner.run(attach_nearest(url, access, "trash"))
         try:
             yield OwnTrash(runner, client, top)
         except FsError as error:
@@ -41,9 +41,9 @@ def opened(url: VolumeUrl, access: Access) -> Iterator[OwnTrash]:
             runner.run(client.close())
 
 
-async def _connect(url: VolumeUrl, access: Access) -> tuple[MetaClient, bytes]:
+async def attach_nearest(url: VolumeUrl, access: Access, command: str) -> tuple[MetaClient, bytes]:
     """Attach at the deepest directory of the URL that still exists. Returns its path too."""
-    name = f"{socket.gethostname()}: keelfs trash (process {os.getpid()})"
+    name = f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})"
     while True:
         try:
             return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir

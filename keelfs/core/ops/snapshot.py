@@ -50,7 +50,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         _require_room(txn, inode)
     payers = ctx.accounting.limited_above(inode.volume, inode.ino) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
-    path = op.path if _leads_to(txn, root, op.path) == inode.ino else b""
+    path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
     one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period)
     catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers))))
@@ -114,7 +114,7 @@ def _free_slot(txn: ReadTxn, volume: int) -> int:
     raise FsError(errno.EAGAIN, "too many deleted snapshots are still being removed; try again later")
 
 
-def _leads_to(txn: ReadTxn, root: int, path: bytes) -> int:
+def leads_to(txn: ReadTxn, root: int, path: bytes) -> int:
     """The inode at a path from the volume's root, or 0."""
     ino = root if path.startswith(b"/") else 0
     for name in filter(None, path.split(b"/")):

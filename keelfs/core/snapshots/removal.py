@@ -6,6 +6,7 @@ The work is in proportion to the changes that followed the snapshot.
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import islice
 from typing import Final
 
@@ -56,6 +57,36 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
     return Result(first=removal.queued, count=max(done, 1))
 
 
+def would_free(txn: ReadTxn, number: int, limit: int) -> tuple[int, bool, int]:
+    """The bytes of the slices that deleting a snapshot would free; whether there may be more, because counting has stopped
+    after about `limit` reads; and the reads made."""
+    dropped, work, is_partial = Counter[extents.Held](), 0, False
+    for noted, _ in txn.scan(keys.changed(number, keys.CHUNK)):
+        if is_partial := work >= limit:
+            break
+        key = noted[len(keys.changes(number)) :]
+        found, saved = history.find(txn, keys.number_at(key)), txn.get(keys.version(key, number))
+        older = _older(txn, found, number)
+        work += 10 * (1 + len(found.spans if found else ()))  # a search takes as long as ten reads
+        read = history.version_for(txn, key, older[-1]) if older else None
+        if saved is not None and (read is None or read[0] != number) and (chunk := history.decode_saved(saved).value):
+            held = extents.slices(chunk)
+            dropped.update(held[:limit])
+            work += len(held)
+            if is_partial := len(held) > limit:
+                break
+    freed = [one.size for one, owners in dropped.items() if owners > slices.further_owners(txn, one.slice)]
+    return sum(freed), is_partial, work
+
+
+def _older(txn: ReadTxn, found: History | None, number: int) -> list[int]:
+    """Of each span of an inode, the newest snapshot before `number`. The last is the heir of its versions."""
+    if found is None:
+        return []
+    spans = [one._replace(last=min(one.last, number - 1)) for one in found.spans]
+    return sorted({history.newest_in(txn, found.volume, one) for one in spans} - {0})
+
+
 class _Removal:
     """One step in the removal of the snapshot `number`."""
 
@@ -71,9 +102,8 @@ class _Removal:
     def pass_on(self, key: bytes) -> None:
         txn, ino = self._txn, keys.number_at(key)
         found = history.find(txn, ino)
-        spans = [one._replace(last=min(one.last, self._number)) for one in (found.spans if found else ())]
-        older = sorted({history.newest_in(txn, self._volume, one) for one in spans} - {0})
-        self.work += _KEY_WORK + len(spans)
+        older = _older(txn, found, self._number)
+        self.work += _KEY_WORK + len(found.spans if found else ())
         if (value := txn.get(keys.version(key, self._number))) is not None:
             self._move(key, history.decode_saved(value), older[-1] if older else 0)
         if key[:1] == keys.INODE and found is not None:

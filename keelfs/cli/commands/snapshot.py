@@ -1,0 +1,97 @@
+"""`keelfs snapshot create|list|delete|hold|release`."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict, replace
+from typing import Annotated, TypeVar
+
+import typer
+
+from keelfs.base.console import emit_json, emit_table, say, size_text
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.shared_options import JsonOption
+from keelfs.client.snapshots import Snapshot, Snapshots
+from keelfs.config.target import settings_for, volume_path
+from keelfs.protos import meta_pb2 as pb
+
+T = TypeVar("T")
+
+PathArgument = Annotated[
+    str, typer.Argument(metavar="PATH|URL", help="A directory on a mount, or keel://host[:port]/volume[/path].")
+]
+_NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of the snapshot.")]
+_HoldArgument = Annotated[str, typer.Argument(metavar="HOLD", help="The name of the hold, such as that of a job.")]
+
+
+def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitable[T]]) -> T:
+    """Work on the snapshots at a path or URL as this process's user. `doing` follows "cannot" in a ClientError."""
+    from keelfs.admin.volume.own_trash import attach_nearest  # slow to import
+
+    url, path = volume_path(target)
+    path = path.strip(b"/")
+    cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+
+    async def run() -> T:
+        meta, top = await attach_nearest(replace(url, subdir=path), settings_for(target).access(url.addresses), "snapshot")
+        try:
+            return await work(Snapshots(meta, cred, b"/" + path, meta.root if top == path else 0))
+        except FsError as error:
+            code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
+            why = error.detail or os.strerror(error.errno)
+            raise ClientError(f"cannot {doing} of {target}: {why}", exit_code=code, errno=error.errno) from error
+        finally:
+            await meta.close()
+
+    return asyncio.run(run())
+
+
+def create(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:
+    """Keep a directory tree as it is now, without copying it."""
+    with_snapshots(target, f"create the snapshot {name}", lambda at: at.create(os.fsencode(name)))
+    _tell(target, name, f"is created; read it in {os.path.join(target, '.snapshots', name)}", as_json)
+
+
+def list_snapshots(target: PathArgument = ".", as_json: JsonOption = False) -> None:
+    """List the snapshots of a directory, and those of removed directories below it."""
+    found = with_snapshots(target, "list the snapshots", Snapshots.all)
+    if as_json:
+        emit_json([asdict(one) for one in found])
+    else:
+        emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", "was at"), map(_row, found))
+
+
+def delete(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:
+    """Delete a snapshot, and free the data that only it keeps."""
+    with_snapshots(target, f"delete the snapshot {name}", lambda at: at.delete(os.fsencode(name)))
+    _tell(target, name, "is deleted; its space is freed in the background", as_json)
+
+
+def hold(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep", as_json: JsonOption = False) -> None:
+    """Protect a snapshot from deletion."""
+    with_snapshots(target, f"hold the snapshot {name}", lambda at: at.hold(os.fsencode(name), label))
+    _tell(target, name, f"has the hold {label}", as_json)
+
+
+def release(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep", as_json: JsonOption = False) -> None:
+    """Remove a hold from a snapshot."""
+    with_snapshots(target, f"release the snapshot {name}", lambda at: at.hold(os.fsencode(name), label, release=True))
+    _tell(target, name, f"has no hold {label}", as_json)
+
+
+def _row(one: Snapshot) -> tuple[str, ...]:
+    created = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(one.created_ns // 10**9))
+    frees = "at least " * one.frees_more + size_text(one.frees)
+    return one.name, created, size_text(one.size), frees, ", ".join(one.holds), one.period, one.former_path
+
+
+def _tell(target: str, name: str, what: str, as_json: bool) -> None:
+    if as_json:
+        emit_json({"path": target, "name": name})
+    else:
+        say(f"the snapshot {name} of {target} {what}")

@@ -1,0 +1,89 @@
+"""Creates, lists, holds and deletes the snapshots of a directory over a session, for the commands and the Python API."""
+
+from __future__ import annotations
+
+import errno
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from keelfs.base.errors import FsError
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_client import MetaClient
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """`size` (bytes), `files` and `directories` describe its tree. `kept_bytes` and `kept_inodes` are the old versions that are
+    charged to it. Deleting it frees `frees` bytes, or at least as many if `frees_more`. `period`: of the schedule that created
+    it. `former_path`: from the volume's root, if its directory was removed or moved since; otherwise empty."""
+
+    name: str
+    created_ns: int
+    size: int
+    files: int
+    directories: int
+    kept_bytes: int
+    kept_inodes: int
+    frees: int
+    frees_more: bool
+    holds: tuple[str, ...]
+    period: str
+    backup: bool
+    former_path: str
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshots:
+    """Those at `path`, which starts at the volume's root with "/". `ino` is the directory there, or 0 if there is none. Methods
+    raise FsError."""
+
+    meta: MetaClient
+    cred: pb.Cred
+    path: bytes
+    ino: int
+
+    async def create(self, name: bytes) -> None:
+        if not self.ino:
+            raise FsError(errno.ENOENT, "there is no such directory")
+        create = pb.CreateSnapshot(ino=self.ino, name=name, path=self.path, cred=self.cred)
+        await self.meta.change(pb.Request(create_snapshot=create))
+
+    async def all(self) -> list[Snapshot]:
+        """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first."""
+        own = await self._list(b"", b"")
+        found = {one.number: one for one in (*await self._list(self.path, b""), *own)}
+        return [_described(found[number]) for number in sorted(found)]
+
+    async def delete(self, name: bytes) -> None:
+        delete = pb.DeleteSnapshot(number=await self.number_of(name), cred=self.cred)
+        await self.meta.change(pb.Request(delete_snapshot=delete))
+
+    async def hold(self, name: bytes, hold: str, *, release: bool = False) -> None:
+        change = pb.HoldSnapshot(number=await self.number_of(name), hold=hold, release=release, cred=self.cred)
+        await self.meta.change(pb.Request(hold_snapshot=change))
+
+    async def number_of(self, name: bytes) -> int:
+        """The directory's snapshot of this name, or else the newest of a directory that had its path."""
+        for displaced in (b"", self.path) if name else ():
+            for one in await self._list(displaced, name):
+                if one.path == displaced:
+                    return one.number
+        raise FsError(errno.ENOENT, "there is no such snapshot")
+
+    async def _list(self, displaced: bytes, name: bytes) -> list[pb.SnapshotInfo]:
+        found, page = list[pb.SnapshotInfo](), pb.Response(eof=not (self.ino or displaced))
+        while not page.eof:
+            ino = self.ino or self.meta.root
+            asked = pb.ListSnapshots(ino=ino, displaced=displaced, name=name, after=page.first, cred=self.cred)
+            page = await self.meta.read(pb.Request(list_snapshots=asked))
+            found += page.snapshots
+        return found
+
+
+def _described(one: pb.SnapshotInfo) -> Snapshot:
+    tree, space = (one.size, one.files, one.directories), (one.kept_bytes, one.kept_inodes, one.frees, one.frees_more)
+    name, path = os.fsdecode(one.name), os.fsdecode(one.path)
+    return Snapshot(name, one.created_ns, *tree, *space, tuple(one.holds), one.period, one.backup, path)

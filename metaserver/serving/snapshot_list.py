@@ -1,0 +1,74 @@
+"""Answers ListSnapshots: the snapshots of a directory, or the *displaced* ones at and below a path. A snapshot is displaced if
+its recorded path no longer leads to its directory, which was removed or moved. Only root and its owner of then see it there.
+"""
+
+from __future__ import annotations
+
+import heapq
+from typing import Final
+
+from keelfs.core import codec, keys, reads
+from keelfs.core.inode.permission import EXEC, is_owner, require
+from keelfs.core.ops.snapshot import leads_to
+from keelfs.core.snapshots import catalog, removal
+from keelfs.core.snapshots.catalog import Scope, Snapshot
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.guard import Guard
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+
+#: A page ends after about this many reads of the state. Counting what one snapshot frees may take as many again.
+WORK: Final = 1500
+_SNAPSHOT_WORK: Final = 10
+
+
+def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Response) -> None:
+    """The caller has checked that the session may see `m.ino`. Raises FsError before it changes the response."""
+    directory, cred = reads.getattr(txn, m.ino), wire.decode_cred(m.cred)
+    require(txn, directory, EXEC, cred)
+    volume, last, work = directory.volume, (m.after or keys.U64_MAX) - 1, 0
+    root = reads.volume(txn, volume).root
+
+    def is_displaced(one: Snapshot) -> bool:
+        tops = (m.displaced, b"" if guard is None else guard.grant.path)
+        if one.scope is not Scope.USER or not one.path or not all(_is_within(one.path, top) for top in tops):
+            return False
+        then = SnapshotView(txn, one).inode(one.directory)
+        if then is None or (cred.enforce and not is_owner(then, cred)) or (guard and not guard.subtree.owns(then)):
+            return False
+        return leads_to(txn, root, one.path) != one.directory
+
+    if m.displaced:
+        numbers = [catalog.numbers(txn, volume, last=last)]
+    else:
+        numbers = [catalog.numbers(txn, volume, m.ino, scope, last) for scope in (Scope.USER, Scope.BACKUP)]
+    for number in heapq.merge(*numbers, reverse=True):
+        one = catalog.known(txn, volume, number)
+        work += _SNAPSHOT_WORK + one.path.count(b"/")
+        if m.name in (b"", one.name) and (not m.displaced or is_displaced(one)):
+            work += _describe(txn, one, response.snapshots.add(), 0 if m.name else WORK)
+            if not m.displaced:  # where it was then may be outside the grant
+                response.snapshots[-1].path = b""
+        if work >= WORK:
+            response.first = number
+            return
+    response.eof = True
+
+
+def _is_within(path: bytes, top: bytes) -> bool:
+    top = top.strip(b"/")
+    return not top or (path.strip(b"/") + b"/").startswith(top + b"/")
+
+
+def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, limit: int) -> int:
+    """Returns the work done."""
+    info.number, info.name, info.path, info.created_ns = one.number, one.name, one.path, one.created_ns
+    info.period, info.backup = one.period, one.scope is Scope.BACKUP
+    info.holds.extend(one.holds)
+    if (value := SnapshotView(txn, one).get(keys.tree(one.directory))) is not None:
+        account = codec.decode_account(value)
+        info.size, info.files, info.directories = account.bytes, account.files, account.dirs
+    info.kept_bytes, info.kept_inodes = catalog.space(txn, one.volume, one.number)
+    info.frees, info.frees_more, work = removal.would_free(txn, one.number, limit)
+    return work

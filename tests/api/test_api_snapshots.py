@@ -1,0 +1,44 @@
+"""The snapshot commands and the Python API, on the same snapshots."""
+
+from __future__ import annotations
+
+import errno
+import json
+
+import pytest
+
+import keelfs
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands import snapshot
+
+
+def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
+    volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]
+) -> None:
+    data = f"{volume.url}/data"
+    volume.mkdir("data")
+    volume.write_bytes("data/f", bytes(100))
+    volume.create_snapshot("data", "v1")
+    snapshot.create(data, "v2")
+    with pytest.raises(FileExistsError):
+        volume.create_snapshot("data", "v2")
+    snapshot.hold(data, "v1", "job")
+    assert [(one.name, one.files, one.holds, one.former_path) for one in volume.snapshots("data")] == [
+        ("v1", 1, ("job",), ""),
+        ("v2", 1, (), ""),
+    ]
+
+    volume.rmtree("data")
+    with pytest.raises(ClientError, match="job") as held:
+        snapshot.delete(data, "v1")
+    assert held.value.errno == errno.EBUSY
+    volume.release_snapshot("data", "v1", "job")
+    volume.delete_snapshot("data", "v1")
+    capsys.readouterr()
+    snapshot.list_snapshots(volume.url, as_json=True)
+    (left,) = json.loads(capsys.readouterr().out)
+    assert (left["name"], left["frees"], left["former_path"].rpartition("/")[2]) == ("v2", 100, "data")
+    snapshot.list_snapshots(data)
+    assert "v2" in capsys.readouterr().out
+    snapshot.delete(data, "v2")
+    assert volume.snapshots() == []

@@ -1,0 +1,50 @@
+"""The list of snapshots: what deleting each frees, its pages, and snapshots whose directory is gone."""
+
+from __future__ import annotations
+
+import pytest
+from core_world import World
+
+from keelfs.core import entry as e
+from keelfs.core import reads
+from keelfs.core.entry import ROOT
+from keelfs.metaserver.serving import snapshot_list
+from keelfs.protos import meta_pb2 as pb
+
+
+def listed(world: World, asked: pb.ListSnapshots) -> list[tuple[bytes, int, bool]]:
+    found, page = list[pb.SnapshotInfo](), pb.Response()
+    while not page.eof:
+        asked.after, page = page.first, pb.Response()
+        snapshot_list.page(world.txn, None, asked, page)
+        found += page.snapshots
+    return [(one.name, one.frees, one.frees_more) for one in found]
+
+
+def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World('{"trash_days": 0}')
+    world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+    top = reads.lookup(world.txn, world.root, b"d").ino
+    world.do(e.Create(top, b"f", 0o644, 0, True, ROOT))
+    file = reads.lookup(world.txn, top, b"f").ino
+    first = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    # a and b share 100 bytes. Only c has 200 and 300. The file still has the 400 of d.
+    steps = [([(0, 100)], b"ab"), ([(0, 200), (1, 300)], b"c"), ([(0, 400), (1, 400)], b"d")]
+    for writes, names in steps:
+        for chunk, size in writes:
+            world.do(e.CommitSlices(file, (e.NewSlice(chunk, 0, first := first + 1, size, 0, size, b""),), 0, False))
+        for name in names:
+            world.do(e.CreateSnapshot(top, bytes([name]), ROOT, path=b"/d"))
+    world.do(e.CommitSlices(file, (e.NewSlice(0, 400, first + 1, 50, 0, 50, b""),), 0, False))
+    exact = [(b"d", 0, False), (b"c", 500, False), (b"b", 0, False), (b"a", 0, False)]
+    assert listed(world, pb.ListSnapshots(ino=top)) == exact
+
+    displaced = pb.ListSnapshots(ino=world.root, displaced=b"/")
+    assert listed(world, displaced) == []
+    world.do(e.Rename(world.root, b"d", world.root, b"e", 0, ROOT))
+    assert listed(world, displaced) == exact
+    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/dd")) == []
+    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", cred=pb.Cred(uid=7, enforce=True))) == []
+
+    monkeypatch.setattr(snapshot_list, "WORK", 5)
+    assert listed(world, pb.ListSnapshots(ino=top)) == [exact[0], (b"c", 200, True), (b"b", 0, True), exact[3]]
