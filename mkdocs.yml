@@ -84,6 +84,7 @@ nav:
       - Data:
           - concepts/quotas.md
           - concepts/trash.md
+          - concepts/snapshots.md
           - concepts/clones.md
           - concepts/mirrors.md
       - Security:

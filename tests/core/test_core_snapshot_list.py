@@ -7,7 +7,10 @@ from core_world import World
 
 from keelfs.core import entry as e
 from keelfs.core import reads
+from keelfs.core.access.grant import Grant, Role
 from keelfs.core.entry import ROOT
+from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.serving import snapshot_list
 from keelfs.protos import meta_pb2 as pb
 
@@ -48,3 +51,23 @@ def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(snapshot_list, "WORK", 5)
     assert listed(world, pb.ListSnapshots(ino=top)) == [exact[0], (b"c", 200, True), (b"b", 0, True), exact[3]]
+
+
+def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory() -> None:
+    world = World('{"trash_days": 0}')
+    for name in (b"a", b"ab"):
+        world.do(e.MkDir(world.root, name, 0o755, 0, ROOT))
+        top = reads.lookup(world.txn, world.root, name).ino
+        world.do(e.MkDir(top, b"d", 0o755, 0, ROOT))
+        world.do(e.CreateSnapshot(reads.lookup(world.txn, top, b"d").ino, name, ROOT, path=b"/%s/d" % name))
+        world.do(e.RmDir(top, b"d", ROOT))
+    own = reads.lookup(world.txn, world.root, b"a")
+
+    def seen(users: tuple[int, ...]) -> list[bytes]:
+        grant, page = Grant("eve", Role.MOUNT, path=b"a", users=users, groups=users), pb.Response()
+        guard = Guard(world.txn, grant, Subtree(world.txn, grant, own), 1, lambda *_: False, b"")
+        snapshot_list.page(world.txn, guard, pb.ListSnapshots(ino=own.ino, displaced=b"/"), page)
+        return [one.name for one in page.snapshots]
+
+    assert seen(()) == [b"a"]
+    assert seen((7,)) == []
