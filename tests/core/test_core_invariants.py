@@ -236,6 +236,8 @@ DAMAGE = {
         put(keys.budget(keys.tree(2)), budgets.encode_budget(budgets.Budget(1, budgets.NOTHING._replace(inodes=1)))),
         put(keys.queued(keys.ledger(1), 99), codec.encode_counter(3)),
     ],
+    49: [put(keys.snapshot_age(1, 2, 0, 99), codec.MARK)],
+    50: [put(keys.changed(99, keys.inode(3)), codec.encode_count(1))],
 }
 
 

@@ -186,6 +186,8 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[str]:
         one.step()
         if count % 10 == 0:
             one.compare()
+        if count % (50 if steps <= 200 else 5) == 0:
+            assert invariants.check(one.world.txn) == []
     one.sweep()
     one.compare()
     one.require_diff_finds_changes()

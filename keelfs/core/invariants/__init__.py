@@ -19,6 +19,7 @@ from keelfs.core.invariants import (
     namespace,
     numbers,
     removals,
+    snapshots,
     succession,
     trash,
     volumes,
@@ -72,6 +73,9 @@ RULES: Final[dict[int, str]] = {
     41: "A cluster that replaced this one did so in a later epoch than this one's own.",
     44: "No volume is in quarantine.",
     48: "Removal records agree with their inodes, and budgets and their queues with the records.",
+    49: "Names, ages and heads of snapshots agree with their records, and the space of each equals a recount of its versions.",
+    50: "A saved version has a snapshot, a history with a saved inode, and a key in the list of cha"
+    "nges; a listed key has a version.",
 }
 
 GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
@@ -81,6 +85,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     trash.check,
     accounts.check,
     removals.check,
+    snapshots.check,
     numbers.check,
     clients.check,
     clones.check,

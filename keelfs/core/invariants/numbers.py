@@ -16,6 +16,7 @@ def check(state: State) -> Iterator[Violation]:
     spans = sorted(one for ranges in leases.values() for one in ranges)
     loads = [codec.decode_load(value) for _, value in state.pairs(keys.LOAD)]
     kept = max((load.first_ino + load.nodes_max - 1 for load in loads), default=0)
+    kept = max(kept, max((keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)), default=0))
     highest = max(table.number[-1] if table else 0, spans[-1][1] if spans else 0, kept)
     yield from above(state, keys.NEXT_INO, highest)
     yield from above(state, keys.NEXT_SESSION, max(state.sessions, default=0))

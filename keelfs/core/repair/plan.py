@@ -21,6 +21,7 @@ from keelfs.core.repair import (
     entries,
     links,
     lost,
+    snapshots,
     succession,
     trash,
     values,
@@ -40,6 +41,7 @@ class Plan(NamedTuple):
 
 #: The stages in order, each with the numbers of the invariants that it repairs.
 STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Notes], None]], ...]] = (
+    (frozenset({1, 49, 50}), snapshots.repair),
     (frozenset({1}), values.repair),
     (frozenset({35}), trash.unlist),
     (frozenset({20}), volumes.repair_roots),

@@ -205,7 +205,7 @@ def store(txn: WriteTxn, one: Snapshot) -> None:
 def add(txn: WriteTxn, one: Snapshot) -> None:
     store(txn, one)
     txn.put(keys.snapshot_name(one.volume, one.directory, one.name), codec.encode_counter(one.number))
-    for directory, scope in _indexes(one):
+    for directory, scope in indexes(one):
         txn.put(keys.snapshot_age(one.volume, directory, scope, one.number), codec.MARK)
         before = head(txn, one.volume, directory)
         _store_head(txn, one.volume, directory, scope, Head(before.newest, before.total + 1, one.slot, one.version))
@@ -215,13 +215,13 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
     """Make the snapshot invisible, and leave its versions to removal.py."""
     txn.delete(keys.snapshot_name(one.volume, one.directory, one.name))
     txn.put(keys.deleted_snapshot(one.volume, one.number), codec.MARK)
-    for directory, scope in _indexes(one):
+    for directory, scope in indexes(one):
         txn.delete(keys.snapshot_age(one.volume, directory, scope, one.number))
         before = head(txn, one.volume, directory)
         _store_head(txn, one.volume, directory, scope, before._replace(total=before.total - 1, version=version))
 
 
-def _indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
+def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
     return (one.directory, one.scope), (ANYWHERE, 0)
 
 

@@ -1,0 +1,57 @@
+"""fsck finds every lost or unreadable key of snapshots. A repair keeps each snapshot as it was, or deletes it and says so."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from test_core_snapshot_machine import Run
+
+from keelfs.core import invariants, keys
+from keelfs.core.data import extents
+from keelfs.core.repair import plan, steps
+from keelfs.core.snapshots import catalog, history
+from keelfs.metaserver.replica import slices_in_use
+
+DERIVED = keys.SNAPSHOT_NAME + keys.SNAPSHOT_AGE + keys.SNAPSHOT_HEAD + keys.SNAPSHOT_SPACE + keys.CHANGED
+OTHERS = DERIVED + keys.SNAPSHOT + keys.HISTORY
+
+
+@pytest.mark.parametrize("value", [None, b"\xff"])
+@pytest.mark.parametrize("kind", [keys.VERSION, *[pytest.param(bytes([one]), marks=pytest.mark.soak) for one in OTHERS]])
+def test_a_repair_leaves_only_whole_snapshots(kind: bytes, value: bytes | None) -> None:
+    run = Run(2)
+    for _ in range(80):
+        run.step()
+    run.sweep()
+    world = run.world
+    key = next(key for key, _ in world.txn.scan(kind))
+    world.txn.delete(key) if value is None else world.txn.put(key, value)
+    planned = plan.plan(world.txn)
+    assert planned.found
+    assert not planned.left
+    for op in steps.steps(planned.changes):
+        assert not world.serve(op).errno
+    left = {number: copy for number, copy in run.copies.items() if catalog.by_number(world.txn, world.volume, number)}
+    assert len(run.copies) - len(left) == len(planned.losses)
+    assert bool(planned.losses) == (kind not in DERIVED)
+    run.copies = left
+    run.sweep()
+    run.compare()
+    assert invariants.check(world.txn) == []
+
+
+def test_gc_and_copies_of_the_store_get_the_slices_that_only_snapshots_keep() -> None:
+    run = Run(2)
+    txn, only_saved = run.world.txn, set[int]()
+    for _ in range(2000):
+        run.step()
+        saved = [chunk for pair in txn.scan(keys.VERSION) if (chunk := history.saved_chunk(*pair))]
+        live = {one.slice for _, chunk in txn.scan(keys.CHUNK) for one in extents.slices(chunk)}
+        if only_saved := {one.slice for chunk in saved for one in extents.slices(chunk) if not one.inline} - live:
+            break
+    view: Any = SimpleNamespace(get=txn.get, scan=txn.scan, index=1)
+    (piece,) = slices_in_use.pieces(view, copies=True)
+    assert only_saved
+    assert {(number, run.world.volume) for number in only_saved} <= {*zip(piece.used, piece.volumes, strict=True)}
