@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -114,6 +114,9 @@ bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its 
 
 bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/benchmarks.md
 	$(BIN)/python -m bench.models --record --juicefs "$(JUICEFS)"
+
+bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations; updates docs/benchmarks.md
+	$(BIN)/python -m bench.snapshots --record
 
 bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/benchmarks.md
 	$(LIBRARIES)/bin/python -m bench.urls --record

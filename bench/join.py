@@ -89,12 +89,14 @@ def _name(number: int) -> bytes:
     return b"file-%09d" % number
 
 
-async def _write_state(data: Path, files: int, store: str) -> None:
+async def write_state(data: Path, files: int, store: str) -> None:
+    """Write the state that `pairs` gives into a node's directory."""
     with closing(LayeredStore.open(data / STATE_NAME)) as state:
         await Applier(state).install(1, state.digest, state_stream.encode(pairs(files, store)))
 
 
-def _node(name: str) -> NodeSettings:
+def new_node(name: str) -> NodeSettings:
+    """On free ports of this machine."""
     with ExitStack() as stack:
         ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
     listen, admin, peer = (f"127.0.0.1:{port}" for port in ports)
@@ -138,7 +140,7 @@ class Load:
 
 def _join(stack: ExitStack, home: Path, leader: AdminClient, timeout_s: float) -> bool:
     """Whether the new node has caught up in time."""
-    node, until_s = _node("n2"), time.monotonic() + timeout_s
+    node, until_s = new_node("n2"), time.monotonic() + timeout_s
     joining.add(leader, home / node.name, node)
     joined = _start(stack, home, node)
     try:
@@ -180,13 +182,13 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     """The row of one run. The nodes' logs stay in the home directory. Raises BenchError, ClientError."""
-    home, first, began_s = options.home.resolve() / "join", _node("n1"), time.monotonic()
+    home, first, began_s = options.home.resolve() / "join", new_node("n1"), time.monotonic()
     shutil.rmtree(home, ignore_errors=True)
     with ExitStack() as stack:
         for name in ("n1", "n2"):
             stack.callback(shutil.rmtree, home / name, ignore_errors=True)
         (home / first.name).mkdir(parents=True)
-        uvloop.run(_write_state(home / first.name, options.files, f"file://{home}/objects"))
+        uvloop.run(write_state(home / first.name, options.files, f"file://{home}/objects"))
         node_directory.found(home / first.name, first)
         built_s = time.monotonic() - began_s
         return {"part": "join", **uvloop.run(_under_load(stack, home, first, options)), "build_seconds": built_s}

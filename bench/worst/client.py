@@ -33,11 +33,11 @@ _TIMEOUT_S: Final = 600.0
 class Session:
     """One session. Methods raise BenchError if the server ends it."""
 
-    def __init__(self, address: str, tls: ClientTlsFiles, **attach: Any) -> None:
+    def __init__(self, address: str, tls: ClientTlsFiles | None, **attach: Any) -> None:
         host, _, port = address.rpartition(":")
         line = socket.create_connection((host, int(port)), _TIMEOUT_S)
         line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._line = tls.context().current().wrap_socket(line, server_hostname=host)
+        self._line = tls.context().current().wrap_socket(line, server_hostname=host) if tls else line
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
         self._frames: list[pb.ServerFrame] = []
         self._id = self.seq = 0

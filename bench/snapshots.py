@@ -1,0 +1,290 @@
+"""What snapshots cost: `python -m bench.snapshots`. Exit code 1: a goal was missed.
+
+Each part starts its own single servers. They take turns within every round, and a row gives the median of the rounds' ratios.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import math
+import os
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import uvloop
+
+from bench import join
+from bench.processes import cpu_s
+from bench.programs import BenchError, answers, run, spawn, stop, wait_until
+from bench.recording import record
+from bench.worst.client import Ask, Session, ino_of
+from keelfs.admin.node import node_directory
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.base.log import configure_logs
+from keelfs.client.volume_url import parse_address
+from keelfs.core import entry as ops
+from keelfs.core.snapshots import namespace
+from keelfs.protos import meta_pb2 as pb
+
+HERE: Final = Path(__file__).resolve().parents[1]
+#: The last commit without snapshots.
+BEFORE: Final = "cb75d04e"
+DEPTH: Final = 8
+#: Requests in a frame. The server puts the changes of a frame into one entry.
+WIDTHS: Final = (1, 64)
+DELAY_MAX_S: Final = 0.050
+_FEW_FILES: Final = 10
+_SLICE_BYTES: Final = 1 << 20
+_SWEPT: Final = "removed trees and expired trash were deleted"  # metaserver/background/sweeper.py
+_SWEEP_MAX_S: Final = 600.0
+
+
+class Row(NamedTuple):
+    """`margin`: of the ratio, with about 95% confidence. `goal`: the highest ratio that meets it."""
+
+    what: str
+    own_s: float
+    base_s: float
+    ratio: float
+    margin: float
+    goal: float
+
+    def __str__(self) -> str:
+        mark, margin = "**" * (self.ratio > self.goal), f" ± {self.margin:.2f}" * bool(self.margin)
+        times = f"{self.own_s * 1e6:,.0f} | {self.base_s * 1e6:,.0f}"
+        return f"| {self.what} | {times} | {mark}{self.ratio:.2f}{mark}{margin} | {self.goal:g} |"
+
+
+def compared(what: str, own_s: Sequence[float], base_s: Sequence[float], goal: float) -> Row:
+    ratios = [own / base for own, base in zip(own_s, base_s, strict=True)]
+    low, median, high = statistics.quantiles(ratios)
+    margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot
+    return Row(what, statistics.median(own_s), statistics.median(base_s), median, margin, goal)
+
+
+def in_turns(rounds: int, *measures: Callable[[], float]) -> list[list[float]]:
+    """The results of each measure. Each round has another order, and one more round warms up."""
+    found: list[list[float]] = [[] for _ in measures]
+    for order in itertools.islice(itertools.cycle(itertools.permutations(range(len(measures)))), rounds + 1):
+        for at in order:
+            found[at].append(measures[at]())
+    return [results[1:] for results in found]
+
+
+class Node:
+    """A server with `files` files in its volume's root, and a session. It runs the code of `checkout` until `stack` ends.
+    Methods raise BenchError, ClientError."""
+
+    def __init__(self, stack: ExitStack, files: int = _FEW_FILES, checkout: Path = HERE) -> None:
+        home, node = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp"))), join.new_node("n1")
+        self.log, self.address, data = home / "log", node.listen, home / node.name
+        data.mkdir()
+        uvloop.run(join.write_state(data, files, f"file://{home}/objects"))
+        node_directory.found(data, node)
+        keelfs = ["env", f"PYTHONPATH={checkout}", sys.executable, "-P", "-m", "keelfs"]
+        server = spawn([*keelfs, "server", f"--data={data}", "--session-ttl=1h"], self.log)
+        stack.callback(stop, [server])
+        self.pid = server.pid
+        wait_until(lambda: answers(parse_address(node.admin).port), "the server does not start", self.log)
+        self._admin = stack.enter_context(closing(AdminClient(node.admin)))
+        self._admin.finalize()
+        self.session = Session(node.listen, None, volume=join.VOLUME)
+        stack.callback(self.session.drop)
+        self._names = (b"%08d" % number for number in itertools.count())
+        self._slices: Iterator[int] = iter(())
+        self.root: int = self.session.attached.root
+        #: Directories from the top down. The work is done in the last one.
+        self.chain = [self.root]
+        for name in self.names(DEPTH):
+            self.chain.append(ino_of(self.session.do("mkdir", parent=self.chain[-1], name=name, mode=0o755)))
+
+    def names(self, count: int) -> list[bytes]:
+        return list(itertools.islice(self._names, count))
+
+    def cpu_s(self) -> float:
+        """After a checkpoint, so that writing to the disk is paid by whoever has caused it."""
+        self._admin.checkpoint()
+        return cpu_s([self.pid])
+
+    def send(self, asks: Iterable[Ask], width: int = WIDTHS[-1]) -> list[pb.Response]:
+        listed = list(asks)
+        return [one for at in range(0, len(listed), width) for one in self.session.all(listed[at : at + width])]
+
+    def snapshot(self, directory: int) -> int:
+        """Its number."""
+        return self.session.do("create_snapshot", ino=directory, name=next(self._names)).first
+
+    def create(self, names: Sequence[bytes], width: int = WIDTHS[-1]) -> list[int]:
+        """Create and write files."""
+        asks = [("create", {"parent": self.chain[-1], "name": name, "mode": 0o644, "exclusive": True}) for name in names]
+        inos = [ino_of(one) for one in self.send(asks, width)]
+        self.write(inos, width)
+        self.session.send(released=inos)
+        return inos
+
+    def write(self, inos: Sequence[int], width: int = WIDTHS[-1]) -> None:
+        """The slices have no objects, and nobody reads them."""
+        whole = {"size": _SLICE_BYTES, "len": _SLICE_BYTES}
+        self.send([("commit_slices", {"ino": ino, "slices": [whole | {"slice": self._slice()}]}) for ino in inos], width)
+
+    def unlink(self, names: Sequence[bytes], width: int = WIDTHS[-1]) -> None:
+        self.send([("unlink", {"parent": self.chain[-1], "name": name}) for name in names], width)
+
+    def _slice(self) -> int:
+        while (number := next(self._slices, None)) is None:
+            leased = self.session.do("lease_ids", kind=ops.LEASE_SLICES, count=1 << 16)
+            self._slices = iter(range(leased.first, leased.first + leased.count))
+        return number
+
+    def age(self, snapshots: int, files: int) -> list[bytes]:
+        """Create files, and then snapshots of the top directory. A file and the directory change after each one. Returns the
+        names from `.snapshots` to the files in the oldest snapshot."""
+        inos, oldest = self.create(self.names(files)), b"oldest"
+        self.session.do("create_snapshot", ino=self.chain[1], name=oldest)
+        self.write(inos)
+        for ino in itertools.islice(itertools.cycle(inos), snapshots - 1):
+            self.snapshot(self.chain[1])
+            self.write([ino])
+            self.create(passing := self.names(1))
+            self.unlink(passing)
+        return [namespace.NAME, oldest, *(b"%08d" % level for level in range(1, DEPTH))]
+
+
+# --- the parts ------------------------------------------------------------------------------------------------------------
+
+
+def creating(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
+    def once(node: Node) -> float:
+        began_s = time.perf_counter()
+        node.snapshot(node.root)
+        return time.perf_counter() - began_s
+
+    many, few = in_turns(10 * options.rounds, partial(once, Node(stack, options.files)), partial(once, Node(stack)))
+    yield compared(f"creating a snapshot of {options.files:,} files, against {_FEW_FILES}; time on the clock", many, few, 2)
+
+
+def _mix_s(node: Node, files: int, width: int, is_saved: bool) -> float:
+    """CPU seconds for each operation. `is_saved`: a snapshot has the files before they are overwritten."""
+    names, parent, began_s = node.names(files), node.chain[-1], node.cpu_s()
+    inos = node.create(names, width)
+    spent_s = node.cpu_s() - began_s
+    if is_saved:
+        node.snapshot(node.root)
+    began_s = node.cpu_s()
+    node.write(inos, width)
+    node.send([("rename", {"parent": parent, "name": name, "parent2": parent, "name2": name + b"~"}) for name in names], width)
+    node.unlink([name + b"~" for name in names], width)
+    return (spent_s + node.cpu_s() - began_s) / (5 * files)
+
+
+def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
+    checkout = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+    run(["git", "-C", str(HERE), "archive", f"--output={checkout}/old.tar", options.before])
+    run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
+    before, without, aged = Node(stack, checkout=checkout), Node(stack), Node(stack)
+    aged.age(options.snapshots, options.batch)
+    for width in WIDTHS:
+        files = options.batch if width > 1 else math.ceil(options.batch / 4)
+        forms = ((before, False), (without, False), (aged, False), (aged, True))
+        old, none, young, saved = in_turns(options.rounds, *[partial(_mix_s, node, files, width, one) for node, one in forms])
+        mix, count = f"the mix, {width} in an entry", f"{options.snapshots:,} snapshots against none"
+        yield compared(f"{mix}: no snapshots, against the code before them", none, old, 1.02)
+        yield compared(f"{mix}: {count}", young, none, 1.25)
+        yield compared(f"{mix}: {count}, every file saved", saved, none, 1.25)
+
+
+def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
+    node = Node(stack)
+    oldest = node.chain[1]
+    for name in node.age(options.snapshots, options.batch):
+        oldest = ino_of(node.session.do("lookup", parent=oldest, name=name))
+
+    def asks(directory: int) -> dict[str, list[Ask]]:
+        listing = {"ino": directory, "limit": options.batch, "attrs": True}
+        names = [one.name for one in node.session.do("readdir", **listing).entries]
+        lookups: list[Ask] = [("lookup", {"parent": directory, "name": name}) for name in names]
+        opens: list[Ask] = [("open", {"ino": ino_of(one), "want_slices": True}) for one in node.send(lookups)]
+        if len(names) != options.batch:
+            raise BenchError(f"the listing has {len(names)} of {options.batch} files; use a smaller --batch")
+        return {"lookup": lookups, f"readdir of {len(names)}": [("readdir", listing)] * 4, "open with slices": opens}
+
+    def once(its: list[Ask]) -> float:
+        node.create(passing := node.names(1))  # the server drops its recent reads at a checkpoint
+        node.unlink(passing)
+        began_s = node.cpu_s()
+        node.send(its)
+        return (cpu_s([node.pid]) - began_s) / len(its)
+
+    for (what, old), live in zip(asks(oldest).items(), asks(node.chain[-1]).values(), strict=True):
+        old_s, live_s = in_turns(options.rounds, partial(once, old), partial(once, live))
+        yield compared(f"{what}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s, 2)
+
+
+def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
+    node = Node(stack)
+    node.create(names := node.names(options.changes))
+    number = node.snapshot(node.chain[1])
+    node.unlink(names)
+    node.cpu_s()
+    other = Session(node.address, None, volume=join.VOLUME)
+    stack.callback(other.drop)
+
+    def change_s() -> float:
+        began_s = time.perf_counter()
+        other.do("setxattr", ino=node.root, name=b"user.other", value=os.urandom(8))
+        return time.perf_counter() - began_s
+
+    node.session.do("delete_snapshot", number=number)
+    longest_s, until_s = change_s(), time.monotonic() + _SWEEP_MAX_S
+    while _SWEPT not in node.log.read_text():
+        if time.monotonic() > until_s:
+            raise BenchError(f"the snapshot was not removed within {_SWEEP_MAX_S:.0f} s")
+        longest_s = max(longest_s, change_s())
+    what = f"another client's longest change while a snapshot of {options.changes:,} removed files is deleted, against 50 ms"
+    yield Row(what, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0, 1)
+
+
+PARTS: Final = {part.__name__: part for part in (creating, changing, reading, deleting)}
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.snapshots", description=__doc__)
+    parser.add_argument("only", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
+    parser.add_argument("--files", type=int, default=5_000_000, help="of the large snapshot")
+    parser.add_argument("--snapshots", type=int, default=1000)
+    parser.add_argument("--changes", type=int, default=20_000, help="files that only the deleted snapshot has")
+    parser.add_argument("--batch", type=int, default=256, help="files in a round")
+    parser.add_argument("--rounds", type=int, default=15, help="at least 2")
+    parser.add_argument("--before", default=BEFORE, help="the commit to compare with")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    options = parser.parse_args(argv)
+    if unknown := {*options.only} - {*PARTS}:
+        parser.error(f"there is no part {unknown.pop()}")
+    configure_logs("warning", "console", None)
+    head, rows = "| what | µs | compared with, µs | ratio | goal, at most |\n|---|---|---|---|---|", []
+    print(head)
+    try:
+        for name in options.only or PARTS:
+            with ExitStack() as stack:
+                for row in PARTS[name](stack, options):
+                    rows.append(row)
+                    print(row, flush=True)
+    except (BenchError, ClientError) as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 1
+    if options.record:
+        record("snapshots", "\n".join([head, *map(str, rows), "", f"{options.rounds} rounds, {os.cpu_count()} cores."]))
+    return int(any(row.ratio > row.goal for row in rows))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

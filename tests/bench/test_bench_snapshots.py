@@ -1,0 +1,15 @@
+"""The benchmark of snapshots, in a tiny run."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench import snapshots
+
+
+@pytest.mark.soak
+def test_a_tiny_run_measures_every_row(capsys: pytest.CaptureFixture[str]) -> None:
+    snapshots.main(["--files=100", "--snapshots=3", "--changes=300", "--batch=8", "--rounds=2", "--before=HEAD"])
+    said = capsys.readouterr()
+    assert "bench:" not in said.err
+    assert len(said.out.splitlines()) == 2 + 11
