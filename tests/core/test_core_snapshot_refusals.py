@@ -1,0 +1,57 @@
+"""What the core refuses: names, numbers and holds of snapshots, and writes beyond a quota that snapshots have filled."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+from core_world import World
+
+from keelfs.core import entry as e
+from keelfs.core import invariants
+from keelfs.core.entry import ROOT
+from keelfs.core.model import Limits
+from keelfs.core.ops import snapshot, sweep
+
+
+def test_names_numbers_and_holds_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "DIRECTORY_MAX", 1)
+    monkeypatch.setattr(snapshot, "HOLDS_MAX", 1)
+    world = World("{}")
+    number = world.do(e.CreateSnapshot(world.root, b"a", ROOT)).first
+    world.do(e.HoldSnapshot(world.volume, number, "kept", False, ROOT))
+    refused: list[tuple[e.Op, int]] = [
+        (e.CreateSnapshot(world.root, b"a", ROOT), errno.EEXIST),
+        (e.CreateSnapshot(world.root, b"b", ROOT), errno.EDQUOT),
+        (e.HoldSnapshot(world.volume, number, "a b", False, ROOT), errno.EINVAL),
+        (e.HoldSnapshot(world.volume, number, "more", False, ROOT), errno.E2BIG),
+        (e.DeleteSnapshot(world.volume, number, ROOT), errno.EBUSY),
+        (e.DeleteSnapshot(world.volume, number + 1, ROOT), errno.ENOENT),
+    ]
+    assert [world.serve(op).errno for op, _ in refused] == [code for _, code in refused]
+
+
+def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
+    world, size = World("{}"), 1 << 20
+    top = world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).inode
+    assert top is not None
+    file = world.do(e.Create(top.ino, b"f", 0o644, 0, True, ROOT)).inode
+    assert file is not None
+    assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, top.ino, Limits(4 * size))).errno
+    first, numbers = world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first, []
+
+    def write(turn: int) -> int:
+        op = e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False)
+        return world.apply(e.Item(world.session, 0, 0, op))[0].errno
+
+    for turn in range(12):
+        assert not write(turn)  # overwriting does not grow the file, so no quota refuses it
+        numbers.append(world.do(e.CreateSnapshot(top.ino, b"%d" % turn, ROOT)).first)
+    assert invariants.check(world.txn) == []
+    more = e.CommitSlices(file.ino, (e.NewSlice(1, 0, first + 50, size, 0, size, b""),), 0, False)
+    assert world.apply(e.Item(world.session, 0, 0, more))[0].errno == errno.EDQUOT
+    for number in numbers:
+        world.do(e.DeleteSnapshot(world.volume, number, ROOT))
+    while sweep.has_work(world.txn, world.volume, world.now_ns):
+        world.serve(e.Sweep(world.volume, 100, (), 1 << 62))
+    assert not world.apply(e.Item(world.session, 0, 0, more))[0].errno
