@@ -172,13 +172,13 @@ def creating(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
     yield compared(f"creating a snapshot of {options.files:,} files, against {_FEW_FILES}; time on the clock", many, few, 2)
 
 
-def _mix_s(node: Node, files: int, width: int, is_saved: bool) -> float:
-    """CPU seconds for each operation. `is_saved`: a snapshot has the files before they are overwritten."""
+def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
+    """CPU seconds for each operation. `directory`, unless 0, gets a snapshot before the files are overwritten."""
     names, parent, began_s = node.names(files), node.chain[-1], node.cpu_s()
     inos = node.create(names, width)
     spent_s = node.cpu_s() - began_s
-    if is_saved:
-        node.snapshot(node.root)
+    if directory:
+        node.snapshot(directory)
     began_s = node.cpu_s()
     node.write(inos, width)
     node.send([("rename", {"parent": parent, "name": name, "parent2": parent, "name2": name + b"~"}) for name in names], width)
@@ -192,9 +192,11 @@ def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
     run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
     before, without, aged = Node(stack, checkout=checkout), Node(stack), Node(stack)
     aged.age(options.snapshots, options.batch)
+    # If the volume's newest snapshot is of another directory, the server must search the directories above each change.
+    elsewhere = ino_of(aged.session.do("mkdir", parent=aged.root, name=b"elsewhere", mode=0o755))
+    forms = ((before, 0), (without, 0), (aged, elsewhere), (aged, aged.chain[2]))
     for width in WIDTHS:
         files = options.batch if width > 1 else math.ceil(options.batch / 4)
-        forms = ((before, False), (without, False), (aged, False), (aged, True))
         old, none, young, saved = in_turns(options.rounds, *[partial(_mix_s, node, files, width, one) for node, one in forms])
         mix, count = f"the mix, {width} in an entry", f"{options.snapshots:,} snapshots against none"
         yield compared(f"{mix}: no snapshots, against the code before them", none, old, 1.02)

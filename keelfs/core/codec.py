@@ -38,6 +38,8 @@ _INODE_BYTES: Final = _INODE.size
 _INODE_XATTR_BYTES: Final = _INODE_XATTR.size
 _INODE_FULL_BYTES: Final = _INODE_FULL.size
 _PARENT_AT: Final = struct.calcsize(">BHIIIQI")
+_VERSION_AT: Final = struct.calcsize(">BHIIIQIQQqqqq")
+_WIDE_VERSION_AT: Final = struct.calcsize(">BHIIIQIQQqIqIqq")
 _RARE: Final = (0, 0, 0, 0, 0)
 _inode_pack: Final = _INODE.pack
 _inode_unpack: Final = _INODE.unpack
@@ -244,6 +246,17 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
     if kind == _DIR:
         return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare)
     return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
+
+
+def inode_version(value: bytes) -> int:
+    """The version of an encoded inode. Checks nothing, and so takes a tenth of the time of decoding."""
+    at = _WIDE_VERSION_AT if len(value) == _INODE_WIDE.size else _VERSION_AT
+    return int.from_bytes(value[at : at + 8])
+
+
+def inode_parent(value: bytes) -> int:
+    """The parent of an encoded inode. Checks nothing."""
+    return int.from_bytes(value[_PARENT_AT : _PARENT_AT + 8])
 
 
 def with_parent(value: bytes, parent: int) -> bytes:

@@ -87,6 +87,13 @@ def decode_saved(value: bytes) -> Saved:
     return Saved(volume, value[_SAVED.size :] if existed else None)
 
 
+def saved_value(value: bytes) -> bytes | None:
+    """Like `decode_saved(value).value`, for readers in a hurry."""
+    if len(value) > _SAVED.size and value[0] == codec.VERSION:
+        return value[_SAVED.size :]
+    return decode_saved(value).value
+
+
 def saved_chunk(key: bytes, value: bytes) -> bytes | None:
     """The extents, if this pair of the state is the saved version of a chunk that existed. It owns their slices."""
     return decode_saved(value).value if key[:1] == keys.VERSION and key[9:10] == keys.CHUNK else None
@@ -112,13 +119,18 @@ def find(txn: ReadTxn, ino: int) -> History | None:
     return None if value is None else decode(value)
 
 
+def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] | None:
+    """The pair of the state with the version of a key that this snapshot reads. None: it reads the live key."""
+    own = keys.version(key, number)
+    if (value := txn.get(own)) is not None:  # a search takes ten times as long
+        return own, value
+    return next(txn.scan(own[:-8], own), None)
+
+
 def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, Saved] | None:
-    """The version of a key that this snapshot reads, and the number under which it is saved. None: the live key."""
-    if (value := txn.get(keys.version(key, number))) is not None:  # a search takes ten times as long
-        return number, decode_saved(value)
-    for found, value in txn.scan(keys.versions(key), keys.version(key, number)):
-        return keys.of_version(found)[1], decode_saved(value)
-    return None
+    """The same, decoded: the number under which the version is saved, and the version."""
+    found = find_version(txn, key, number)
+    return None if found is None else (keys.of_version(found[0])[1], decode_saved(found[1]))
 
 
 def newest_in(txn: ReadTxn, volume: int, span: Span) -> int:

@@ -67,24 +67,25 @@ class WithSnapshots:
         if key[1:3] == _LIVE or key[0] not in history.KINDS:
             value = self._txn.get(key)
             return self._entry_of_list(key) if value is None and key[9:] == NAME else value
-        slot, ino = split(keys.number_at(key))
-        if slot == _LIST:
-            return self._in_list(ino, key)
-        if (view := self.view_of(number_in(slot, ino))) is None:
+        number = keys.number_at(key)
+        if number >> INO_BITS == _LIST:
+            return self._in_list(split(number)[1], key)
+        if (view := self.view_of(number)) is None:
             return None
-        value = view.get(_renumbered(key, 0))
-        return None if value is None else self._shown(view.snapshot, key, value)
+        value = view.get(_renumbered(key, _LIVE))
+        return None if value is None else self._shown(view, number, key[:1], value)
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         if prefix[1:3] == _LIVE or prefix[0] not in history.KINDS or len(prefix) < len(keys.inode(0)):
             return self._txn.scan(prefix, after)
-        slot, ino = split(keys.number_at(prefix))
+        slot, ino = split(number := keys.number_at(prefix))
         if slot == _LIST:
             return iter([pair for pair in self._listing(ino) if pair[0].startswith(prefix) and pair[0] > after])
-        if (view := self.view_of(number_in(slot, ino))) is None:
+        if (view := self.view_of(number)) is None:
             return iter(())
-        pairs = view.scan(_renumbered(prefix, 0), _renumbered(after, 0) if after else b"")
-        return ((_renumbered(key, slot), self._shown(view.snapshot, key, value)) for key, value in pairs)
+        pairs = view.scan(_renumbered(prefix, _LIVE), _renumbered(after, _LIVE) if after else b"")
+        kind, upper = prefix[:1], prefix[1:3]
+        return ((_renumbered(key, upper), self._shown(view, number, kind, value)) for key, value in pairs)
 
     # --- inside a snapshot ----------------------------------------------------------------------------------------------
 
@@ -92,7 +93,7 @@ class WithSnapshots:
         """The snapshot that an inode belongs to, if it still exists. A directory must be inside it. Whether a file is inside
         is left to the guard: a session without one may read all files of its volume anyway."""
         view = self._views.get(number)
-        if view is not None and self._txn.get(keys.snapshot_age(view.snapshot.volume, 0, 0, view.snapshot.number)):
+        if view is not None and view.exists():
             return view
         slot, ino = split(number)
         owner = self._live(ino) or history.find(self._txn, ino)
@@ -104,10 +105,14 @@ class WithSnapshots:
         passed = None if inode is None else self._way_up(view, inode) if inode.is_dir else [ino]
         if passed is None:
             return None
+        for one in passed:
+            self._remember(number_in(slot, one), view)
+        return view
+
+    def _remember(self, number: int, view: SnapshotView) -> None:
         if len(self._views) >= _REMEMBERED_MAX:
             self._views.clear()
-        self._views.update({number_in(slot, one): view for one in passed})
-        return view
+        self._views[number] = view
 
     def _way_up(self, view: SnapshotView, start: Inode) -> list[int] | None:
         """The directories from `start` up to one that is known to be in the snapshot. None if there is no such way."""
@@ -123,21 +128,24 @@ class WithSnapshots:
             inode = None if inode.flags & catalog.LEFT_OUT[snapshot.scope] else view.inode(inode.parent)
         return None
 
-    def _shown(self, snapshot: Snapshot, key: bytes, value: bytes) -> bytes:
-        """A value of a snapshot, with the inode numbers that it has here."""
-        kind, slot, ino = key[:1], snapshot.slot, split(keys.number_at(key))[1]
+    def _shown(self, view: SnapshotView, number: int, kind: bytes, value: bytes) -> bytes:
+        """The value of a key of the inode `number`, with the inode numbers that it has here."""
+        upper = number >> INO_BITS << INO_BITS
         if kind in (keys.DENTRY, keys.LISTING):
-            return codec.with_entry_ino(value, number_in(slot, codec.entry_ino(value)))
+            child = upper | codec.entry_ino(value)
+            self._remember(child, view)  # the caller asks for it next
+            return codec.with_entry_ino(value, child)
+        ino = number - upper
         if kind == keys.TREE:  # the limits of then do not apply now, nor do those above
             account = codec.decode_account(value)
-            parent = 0 if ino == snapshot.directory else number_in(slot, account.parent)
+            parent = 0 if ino == view.snapshot.directory else upper | account.parent
             return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)
         if kind != keys.INODE:
             return value
-        if ino == snapshot.directory:
+        if ino == view.snapshot.directory:
             return codec.with_parent(value, list_of(ino) if self._has_list(self._live(ino)) else 0)
-        parent = codec.decode_inode(ino, value).parent
-        return codec.with_parent(value, parent and number_in(slot, parent))
+        parent = codec.inode_parent(value)
+        return codec.with_parent(value, parent and upper | parent)
 
     # --- `.snapshots` ---------------------------------------------------------------------------------------------------
 
@@ -184,8 +192,7 @@ class WithSnapshots:
         ]
 
 
-def _renumbered(key: bytes, slot: int) -> bytes:
-    """A key of an inode, or the beginning of one, for the same inode in another slot."""
-    upper = slot.to_bytes(len(_LIVE))
+def _renumbered(key: bytes, upper: bytes) -> bytes:
+    """A key of an inode, or the beginning of one, for the same inode in the slot with these two bytes."""
     key = key[:1] + upper + key[3:]
     return key[:9] + upper + key[11:] if key[:1] == keys.LINK and len(key) > len(keys.links(0)) else key

@@ -12,6 +12,7 @@ exactly the snapshots that it had, and one that is younger than all snapshots co
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 from typing import Final
 
@@ -36,6 +37,8 @@ _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.H
 _SHARED: Final = keys.INLINE + keys.DIGESTS + keys.ACL
 _ENTRIES: Final = keys.DENTRY + keys.LISTING
 _EVERY: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
+#: Most entries change the accounts of the same directories as the one before.
+_decode_inode: Final = lru_cache(1024)(codec.decode_inode)
 
 
 def is_needed(txn: ReadTxn, volume: int) -> bool:
@@ -66,7 +69,7 @@ class _Before:
 
     def inode(self, ino: int) -> Inode | None:
         value = self.get(keys.inode(ino))
-        return None if value is None else codec.decode_inode(ino, value)
+        return None if value is None else _decode_inode(ino, value)
 
 
 class Preserver:
@@ -79,6 +82,7 @@ class Preserver:
         self._before = _Before(txn)
         self._histories: dict[int, History | None] = {}  # those that are up to date
         self._containing: dict[int, tuple[Span, ...]] = {0: ()}  # by directory; no operation can change this
+        self._newest: dict[int, int] = {}  # by volume: no snapshot that needs anything saved has a higher number
         self._charges: dict[tuple[int, int], Usage] = {}
 
     def put(self, key: bytes, value: bytes, /) -> None:
@@ -122,15 +126,17 @@ class Preserver:
 
     def _updated(self, ino: int) -> History | None:
         """The history of an inode that is changing. If it is in further snapshots by now, this saves the inode for them."""
-        txn, inode = self._txn, self._before.inode(ino)
-        if inode is None:
-            return None
-        old, volume = history.find(txn, ino), inode.volume
-        first = max(catalog.first_number(inode.version), old.newest + 1 if old else 0)
-        if first > catalog.head(txn, volume, ANYWHERE).newest[0]:
+        txn, old = self._txn, history.find(self._txn, ino)
+        if old is not None and old.newest >= self._newest_in(old.volume):
             return old
-        spans = self._of_directory(ino) if inode.is_dir else self._inherited(inode, self._of_parents(inode))
-        added = {span: number for span in self._clipped(spans, first) if (number := history.newest_in(txn, volume, span))}
+        if (inode := self._before.inode(ino)) is None:
+            return None
+        volume, first = inode.volume, max(catalog.first_number(inode.version), old.newest + 1 if old else 0)
+        if first > self._newest_in(volume):
+            return old
+        spans = self._of_directory(ino) if inode.is_dir else _inherited(self._of_parents(inode), inode.version, inode.flags)
+        recent = _clipped(spans, first, self._last)
+        added = {span: number for span in recent if (number := history.newest_in(txn, volume, span))}
         if not added:
             return old
         kept = [span for span in (old.spans if old else ()) if history.newest_in(txn, volume, span)]
@@ -141,16 +147,10 @@ class Preserver:
             history.note_change(txn, volume, keys.inode(ino), number)
         return new
 
-    def _clipped(self, spans: tuple[Span, ...], first: int) -> list[Span]:
-        clipped = [Span(one.directory, one.scope, max(one.first, first), min(one.last, self._last)) for one in spans]
-        return [one for one in clipped if one.first <= one.last]
-
-    def _inherited(self, inode: Inode, spans: tuple[Span, ...]) -> tuple[Span, ...]:
-        """Those snapshots of an inode's directories that contain the inode as it is now."""
-        if not spans:
-            return ()
-        clipped = self._clipped(spans, catalog.first_number(inode.version))
-        return tuple([one for one in clipped if one.directory == ANYWHERE or not inode.flags & LEFT_OUT[Scope(one.scope)]])
+    def _newest_in(self, volume: int) -> int:
+        if volume not in self._newest:
+            self._newest[volume] = catalog.head(self._txn, volume, ANYWHERE).newest[0]
+        return self._newest[volume]
 
     def _of_parents(self, inode: Inode) -> tuple[Span, ...]:
         parents = list(islice(ancestors.parents_of(self._before, inode), _PARENTS_MAX + 1))
@@ -171,12 +171,8 @@ class Preserver:
         if spans is None:
             spans = _EVERY
         for inode in reversed(chain):
-            spans = self._inherited(inode, spans)
-            if (value := txn.get(keys.snapshot_head(inode.volume, inode.ino))) is not None:
-                newest = catalog.decode_head(value).newest
-                spans += tuple([Span(inode.ino, scope, 0, last) for scope, last in enumerate(newest) if last])
-            if (past := history.find(txn, inode.ino)) is not None:
-                spans += past.spans
+            head, past = txn.get(keys.snapshot_head(inode.volume, inode.ino)), txn.get(keys.history(inode.ino))
+            spans = _of_child(spans, inode.ino, inode.version, inode.flags, head, past)
             if len(spans) > history.SPANS_MAX:
                 spans = history.joined(txn, inode.volume, spans)
             self._containing[inode.ino] = spans
@@ -185,7 +181,7 @@ class Preserver:
     # --- saving -------------------------------------------------------------------------------------------------------
 
     def _save_once(self, key: bytes, old: bytes | None, of: History) -> None:
-        if history.version_for(self._txn, key, of.newest) is None:
+        if history.find_version(self._txn, key, of.newest) is None:
             self._save(key, old, of)
             if old is not None and key[:1] == keys.CHUNK:
                 self._own_slices(old)
@@ -212,6 +208,27 @@ class Preserver:
             for number in (inode.acl, inode.default_acl)
         ]
         return inode._replace(acl=access, default_acl=default)
+
+
+def _clipped(spans: tuple[Span, ...], first: int, last: int = keys.U64_MAX) -> list[Span]:
+    shared = [one for one in spans if first <= one.last and one.first <= last and first <= last]
+    return [Span(one.directory, one.scope, max(one.first, first), min(one.last, last)) for one in shared]
+
+
+def _inherited(spans: tuple[Span, ...], version: int, flags: int) -> tuple[Span, ...]:
+    """Those snapshots of an inode's directories that contain the inode as it is now, with this version and these flags."""
+    clipped = _clipped(spans, catalog.first_number(version))
+    return tuple([one for one in clipped if one.directory == ANYWHERE or not flags & LEFT_OUT[Scope(one.scope)]])
+
+
+@lru_cache(1024)  # most entries pass the same directories as the one before
+def _of_child(
+    above: tuple[Span, ...], ino: int, version: int, flags: int, head: bytes | None, past: bytes | None
+) -> tuple[Span, ...]:
+    """The snapshots that contain a directory: those of its parent, its own, and those in its history."""
+    newest = () if head is None else catalog.decode_head(head).newest
+    own = [Span(ino, scope, 0, last) for scope, last in enumerate(newest) if last]
+    return tuple(dict.fromkeys([*_inherited(above, version, flags), *own, *(history.decode(past).spans if past else ())]))
 
 
 def _is_seen(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:

@@ -9,18 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.model import Inode
 from keelfs.core.snapshots import history
-from keelfs.core.snapshots.catalog import LEFT_OUT, Scope, Snapshot
+from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, Snapshot
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
 
 #: A scan passes over this many versions of other snapshots. Then it searches, which costs as much.
 _SKIPPED_MAX: Final = 8
 _ENTRIES: Final = keys.DENTRY + keys.LISTING
+
+
+class _Directory(NamedTuple):
+    """What decides which entries a directory has in a snapshot. `left_out`: inode flags. Neither ever changes."""
+
+    next_cookie: int
+    left_out: int
 
 
 class SnapshotView:
@@ -30,17 +37,24 @@ class SnapshotView:
     def __init__(self, txn: ReadTxn, snapshot: Snapshot) -> None:
         self._txn = txn
         self.snapshot: Final = snapshot
+        self._age = keys.snapshot_age(snapshot.volume, ANYWHERE, 0, snapshot.number)
+        self._number, self._version = snapshot.number, snapshot.version
+        self._last: tuple[int, _Directory | None] = 0, None  # most calls in a row concern one directory
+
+    def exists(self) -> bool:
+        """False once the snapshot was deleted."""
+        return self._txn.get(self._age) is not None
 
     def get(self, key: bytes, /) -> bytes | None:
-        if key[0] not in history.KINDS:
-            return self._txn.get(key)
-        ino = keys.number_at(key)
-        found = history.version_for(self._txn, key, self.snapshot.number) if self._has_changed(ino) else None
-        value = self._txn.get(key) if found is None else found[1].value
-        if value is not None and key[:1] == keys.INODE:
-            return value if codec.decode_inode(ino, value).version <= self.snapshot.version else None
-        if value is not None and key[0] in _ENTRIES:
-            directory = self.inode(ino)
+        txn, kind = self._txn, key[0]
+        if kind not in history.KINDS:
+            return txn.get(key)
+        found = history.find_version(txn, key, self._number) if self._has_changed(key) else None
+        value = txn.get(key) if found is None else history.saved_value(found[1])
+        if value is not None and kind in keys.INODE:
+            return value if codec.inode_version(value) <= self._version else None
+        if value is not None and kind in _ENTRIES:
+            directory = self._directory(keys.number_at(key))
             return value if directory is not None and self._has_entry(directory, key, value) else None
         return value
 
@@ -49,33 +63,44 @@ class SnapshotView:
         if prefix[0] not in history.KINDS:
             return pairs
         ino = keys.number_at(prefix)
-        if self._has_changed(ino):
+        if self._has_changed(prefix):
             pairs = merge(self._saved(prefix, after), pairs)
         if prefix[0] not in _ENTRIES:
             return pairs
-        if (directory := self.inode(ino)) is None:
+        if (directory := self._directory(ino)) is None:
             return iter(())
         if prefix[:1] == keys.LISTING:  # millions of younger entries may follow
             end = keys.listing(ino, directory.next_cookie)
             pairs = takewhile(lambda pair: pair[0] < end, pairs)
+            if not directory.left_out:
+                return pairs
         return (pair for pair in pairs if self._has_entry(directory, *pair))
 
     def inode(self, ino: int) -> Inode | None:
         value = self.get(keys.inode(ino))
         return None if value is None else codec.decode_inode(ino, value)
 
-    def _has_changed(self, ino: int) -> bool:
-        found = history.find(self._txn, ino)
-        return found is not None and found.newest >= self.snapshot.number
+    def _has_changed(self, key: bytes) -> bool:
+        """Whether the inode of this key has changed since the snapshot."""
+        value = self._txn.get(keys.HISTORY + key[1:9])
+        return value is not None and history.decode(value).newest >= self._number
 
-    def _has_entry(self, directory: Inode, key: bytes, value: bytes) -> bool:
+    def _directory(self, ino: int) -> _Directory | None:
+        if self._last[0] != ino:
+            if (inode := self.inode(ino)) is None:
+                return None
+            scope = self.snapshot.scope
+            left_out = 0 if scope is Scope.USER and inode.parent else LEFT_OUT[scope]  # only a volume's root has a trash
+            self._last = ino, _Directory(inode.next_cookie, left_out)
+        return self._last[1]
+
+    def _has_entry(self, directory: _Directory, key: bytes, value: bytes) -> bool:
         if history.cookie_of(key, value) >= directory.next_cookie:
             return False
-        scope = self.snapshot.scope
-        if scope is Scope.TASK or (scope is Scope.USER and directory.parent):  # only a volume's root has a trash
+        if not directory.left_out:
             return True
         inode = self.inode(codec.entry_ino(value))
-        return inode is not None and not inode.flags & LEFT_OUT[scope]
+        return inode is not None and not inode.flags & directory.left_out
 
     def _saved(self, prefix: bytes, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         """The keys that this snapshot does not read live, with their values."""
@@ -89,7 +114,7 @@ class SnapshotView:
                 key, number = keys.of_version(found)
                 if key > last and number >= wanted:
                     last, skipped = key, 0
-                    yield key, history.decode_saved(value).value
+                    yield key, history.saved_value(value)
                 elif (skipped := skipped + 1) > _SKIPPED_MAX:
                     start = keys.version(key, wanted - 1 if key > last else keys.U64_MAX)
                     break
