@@ -19,7 +19,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.model import Dentry, Ino, Inode, Limits, Session, Settings, Usage, Volume
 
 VERSION: Final = 1
-#: The format of a new state (keys.FORMAT). cluster/formats.py says how it is raised.
+#: The format of the records that leases carry, and of a state until it is raised (keys.FORMAT, cluster/formats.py).
 FORMAT_VERSION: Final = 7
 MARK: Final = b"\x01"
 

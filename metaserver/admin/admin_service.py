@@ -78,6 +78,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         # Made here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
         await self._require_keys("", settings)
+        await self._finalize_if_new(call)
         made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
         _require(await leader_state.writes.call(made, by=call.identity), name)
         _log.info("volume created", volume=name)
@@ -248,6 +249,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
+        await self._finalize_if_new(call)
         return await self._dumps.begin(self._leader_state(), request, call.identity)
 
     @answering

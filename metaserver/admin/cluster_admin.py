@@ -17,6 +17,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
+from keelfs.core import keys
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import formats
@@ -126,6 +127,15 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def Finalize(self, request: admin_pb2.FinalizeRequest, call: Call) -> admin_pb2.FinalizeReply:
         """Raise the state's format to this release's newest, if every member is connected and supports it."""
+        return await self._finalize(call)
+
+    async def _finalize_if_new(self, call: Call) -> None:
+        """Before a cluster's first volume: there is nothing yet to take back to an older release."""
+        if self._txn.get(keys.FORMAT) is None:
+            with contextlib.suppress(AdminError):  # `keelfs status` says when to finalize
+                await self._finalize(call)
+
+    async def _finalize(self, call: Call) -> admin_pb2.FinalizeReply:
         leader_state, before, newest = self._leader_state(), formats.of_state(self._txn), formats.NEWEST
         for name, peer in (self._cluster.progress() if self._cluster is not None else {}).items():
             if not peer.reachable:

@@ -16,8 +16,7 @@ from itertools import islice
 from typing import Final
 
 from keelfs.core import entry as ops
-from keelfs.core import footprint, keys, reads
-from keelfs.core.cluster import formats
+from keelfs.core import codec, footprint, keys, reads
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASH
@@ -136,7 +135,7 @@ class Lessor:
         if (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
         limit = lease.scope[0] if lease.scope else b""
-        told = meta_pb2.Lease(ino=ino, format=formats.of_state(self.txn), keys=found, values=found.values(), limit=limit)
+        told = meta_pb2.Lease(ino=ino, format=codec.FORMAT_VERSION, keys=found, values=found.values(), limit=limit)
         response.lease.CopyFrom(told)
         stream.account(told.ByteSize())
 

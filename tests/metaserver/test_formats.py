@@ -75,10 +75,12 @@ async def test_the_format_is_raised_only_when_every_member_supports_it(tmp_path:
 async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(formats, "NEWEST", NEW)
+    monkeypatch.setattr(formats, "NEWEST", OLD)
     monkeypatch.setitem(machine.OPS, ops.MkDir, machine.OPS[ops.MkDir]._replace(since=NEW))
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
+        monkeypatch.setattr(formats, "NEWEST", NEW)
+        await harness.volume("second")
         index = harness.server.store.index_applied
         refused = await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))
         assert (refused.errno, harness.server.store.index_applied) == (errno.ENOSYS, index)
@@ -87,6 +89,13 @@ async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses
         assert not (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).errno
     monkeypatch.setattr(formats, "NEWEST", OLD)
     assert f"the state has format {NEW}, and this release supports" in await refusal(tmp_path)
+
+
+async def test_a_new_cluster_has_the_newest_format_and_leases_that_old_mounts_accept(tmp_path: Path) -> None:
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer(leases=True)
+        assert formats.of_state(harness.server.store) == formats.NEWEST
+        assert (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease.format == OLD
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 All nodes must apply an entry in the same way, whichever release they run. So a release that adds an operation, reads a new
 field of one, or writes other bytes increases NEWEST, and uses the change only in a state that has this format.
 `keelfs cluster finalize` raises the state's format when every member supports it. Until then a node can go back.
+The leader does the same before it creates a cluster's first volume.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Of a new cluster, and of a release that does not say which formats it supports.
+#: Of a state that was never raised, and of a release that does not say which formats it supports.
 OLDEST: Final = codec.FORMAT_VERSION
 SNAPSHOTS: Final = 8
 NEWEST: Final = SNAPSHOTS
