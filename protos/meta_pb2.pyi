@@ -3205,21 +3205,27 @@ Global___Notification: _TypeAlias = Notification  # noqa: Y015
 
 @_typing.final
 class InvalInode(_message.Message):
+    """attributes changed; data: contents too"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    WHOLE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     data: _builtins.bool
+    whole_snapshot: _builtins.bool
+    """a snapshot was deleted: this goes for all inodes with the same upper 16 bits"""
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
         data: _builtins.bool = ...,
+        whole_snapshot: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "ino", b"ino"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "ino", b"ino", "whole_snapshot", b"whole_snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

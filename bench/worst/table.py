@@ -21,6 +21,8 @@ from keelfs.core.inode import acl
 from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
 from keelfs.core.ops.repair import digest
+from keelfs.core.ops.snapshot import DIRECTORY_MAX
+from keelfs.core.snapshots.namespace import list_of
 from keelfs.metaserver.admin import summaries, trash_admin
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
@@ -287,6 +289,19 @@ def _clone(w: Inputs) -> Iterator[None]:
     w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone", cred={"enforce": True})
 
 
+def _snapshots(w: Inputs) -> Iterator[None]:
+    """As many as a directory may have, at the greatest depth."""
+    create = {"ino": w.bottom, "cred": CRED}
+    made = w.root.all(("create_snapshot", create | {"name": w.name()}) for _ in range(min(w.links, DIRECTORY_MAX) - 1))
+    yield
+    made.append(w.root.do("create_snapshot", name=w.name(), **create))
+    w.tenant.do("list_snapshots", ino=w.bottom)
+    w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)
+    for release in (False, True):
+        w.root.do("hold_snapshot", number=made[0].first, hold="job", release=release)
+    w.root.all(("delete_snapshot", {"number": one.first}) for one in made)
+
+
 def _remove_tree(w: Inputs) -> Iterator[None]:
     yield
     w.admin.call("Admin.RemoveTree", volume=VOLUME, path=b"clone", skip_trash=True)
@@ -387,7 +402,7 @@ WORST: Final[dict[str, Row]] = {
     "rmdir": _rmdir,
     "rename": _rename,
     "list_removed": _once("list_removed"),
-    "list_snapshots": _once("list_snapshots", lambda w: {"ino": w.top}),
+    **_rows("create_snapshot list_snapshots hold_snapshot delete_snapshot", _snapshots),
     "acquire_lease": _acquire_lease,
     **_rows("commit_slices Recharge", _commit_slices),
     "setattr": _setattr,

@@ -762,7 +762,7 @@ class Result(NamedTuple):
     other     rename: the inode that was replaced or exchanged, after the operation
     existed   create: the file already existed
     first, count   lease: the numbers first .. first + count - 1; elsewhere as documented by the operation
-    arrivals  entries added to the trash or expired from it: tells the leader which mounts to inform; not stored
+    arrivals  entries of the trash or of `.snapshots` that came or went: tells the leader which mounts to inform; not stored
     survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
     granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
     mirrored  for a mirrored record: the results of its items

@@ -26,8 +26,9 @@ from keelfs.core.inode.inode_flags import APPEND, require_free
 from keelfs.core.inode.permission import EXEC, READ, WRITE
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, Inode
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.tree import directory, inode_creation
-from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.protocol import wire
@@ -49,7 +50,7 @@ class Forbidden(FsError):
 class Guard:
     """For one stream of `session`."""
 
-    txn: ReadTxn
+    txn: WithSnapshots
     grant: Grant
     subtree: Subtree
     session: int
@@ -126,7 +127,8 @@ class Guard:
     def _hidden(self, inode: Inode) -> FsError:
         """Honest mounts ask for files that were just removed, so that does not count as a refusal."""
         error = gone(inode.ino)
-        return error if reads.is_removed(self.txn, inode) else Forbidden(error.errno, error.detail)
+        is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
+        return error if is_removed else Forbidden(error.errno, error.detail)
 
     def _replace_user(self, kind: str, message: Any) -> None:
         grant = self.grant
@@ -230,6 +232,18 @@ def _rename(guard: Guard, m: pb.Rename) -> None:
 def _list_own(guard: Guard, m: pb.ListRemoved | pb.ListSnapshots) -> None:
     if guard.grant.squash:
         m.cred.uid = guard.grant.users[0]
+
+
+def _create_snapshot(guard: Guard, _: object) -> None:
+    if not guard.grant.snapshots:
+        raise Forbidden(errno.EPERM, "the grant does not allow changing snapshots; ask for one with --snapshots")
+
+
+def _change_snapshot(guard: Guard, m: pb.DeleteSnapshot | pb.HoldSnapshot) -> None:
+    one = catalog.by_number(guard.txn, guard.subtree.volume, m.number)
+    if one is None or not guard.subtree.shows(one):
+        raise FsError(errno.ENOENT, "there is no such snapshot")
+    _create_snapshot(guard, m)
 
 
 def _setattr(guard: Guard, m: pb.SetAttr) -> None:
@@ -355,6 +369,8 @@ RULES: Final[dict[str, RequestRule]] = {
     **dict.fromkeys(("unlink", "rmdir"), RequestRule(_W, {"parent": _PARENT})),
     "rename": RequestRule(_W, {"parent2": _PARENT}, _rename),
     **dict.fromkeys(("setxattr", "removexattr", "set_flags"), RequestRule(_W, {"ino": ()})),
+    "create_snapshot": RequestRule(_W, {"ino": ()}, _create_snapshot),
+    **dict.fromkeys(("delete_snapshot", "hold_snapshot"), RequestRule(_W, more=_change_snapshot)),
     "repack": RequestRule(_W, more=_repack),
     **dict.fromkeys(("claim_deletes", "finish_deletes"), RequestRule(_W)),
 }

@@ -3,6 +3,9 @@
 Inode numbers are easy to guess. So an inode counts as inside only if the grant's users could reach it by name: it is below the
 grant's directory, and they may search every directory on the way (invariant A2). Of a file with thousands of names, only some
 are tried: those in directories that the grant's users have entered recently, then as many as one walk reaches.
+
+A snapshot is where its directory is today, and has the permissions of its moment. If the directory was removed, the snapshot
+belongs to the grants that cover its recorded path and owned the directory.
 """
 
 from __future__ import annotations
@@ -12,14 +15,16 @@ from itertools import chain
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.core import keys
-from keelfs.core.access.grant import Grant
+from keelfs.core import keys, reads
+from keelfs.core.access.grant import Grant, components
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import find
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.permission import EXEC, allowed
 from keelfs.core.model import Inode
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.txn import ReadTxn
 
 #: More than one walk reads.
@@ -35,6 +40,7 @@ class Subtree:
 
     def __init__(self, txn: ReadTxn, grant: Grant, top: Inode, generation: Callable[[], int] = int) -> None:
         self._txn = txn
+        self._path = components(grant.path)
         self.top: Final = top.ino
         self.volume: Final = top.volume
         self._users = {} if 0 in grant.users else {uid: Cred(uid, grant.groups[0], grant.groups) for uid in grant.users}
@@ -55,7 +61,7 @@ class Subtree:
         if self.is_whole or inode.ino == self.top:
             return True
         if inode.parent:
-            return self.may_enter(inode.parent)
+            return self.may_enter(inode.parent) or self._is_left_here(inode)
         limit = self.work + ancestors.REACH
         for parent in chain(self._recent_parents(inode), ancestors.parents_of(self._txn, inode)):
             if self.work > limit:
@@ -63,7 +69,23 @@ class Subtree:
             self.work += 1
             if self.may_enter(parent):
                 return True
-        return False
+        return self._is_left_here(inode)
+
+    def shows(self, snapshot: Snapshot) -> bool:
+        """Whether a snapshot is inside. The subtree must read through WithSnapshots."""
+        root = find(self._txn, namespace.root_of(snapshot))
+        return root is not None and self.contains(root)
+
+    def _is_left_here(self, inode: Inode) -> bool:
+        """Whether this is the root of a snapshot whose directory was inside, and has been removed."""
+        slot, ino = namespace.split(inode.ino)
+        one = catalog.in_slot(self._txn, self.volume, slot) if slot else None
+        if one is None or one.directory != ino or one.scope is not Scope.USER or not self.owns(inode):
+            return False
+        if not one.path or components(one.path)[: len(self._path)] != self._path:
+            return False
+        now = find(self._txn, ino)
+        return now is None or reads.is_removed(self._txn, now._replace(parent=now.ino))
 
     def _recent_parents(self, inode: Inode) -> Iterator[int]:
         for ino in reversed([*self._recent]) if inode.nlink > _NAMES_FEW else ():
@@ -91,7 +113,7 @@ class Subtree:
             if inode is None:  # not remembered: it may be created soon
                 break
             passed.append(ino)
-            if not leads or ino == self.top:
+            if not leads or ino == self.top or self._is_left_here(inode):
                 break
             if len(passed) not in ancestors.LEVELS:
                 raise CorruptState(f"directory {ino} is its own ancestor")

@@ -29,6 +29,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, machine
 from keelfs.core.entry import ClonePiece, Item, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.tree import clone_admission, clone_walk
 from keelfs.core.tree.clone_admission import Admitted
 from keelfs.core.txn import ReadTxn
@@ -184,7 +185,7 @@ class Clones:
                 assert isinstance(op, ops.Clone)
                 # In one step of the event loop, so that admission and view see the same state, and all slices released later
                 # are kept.
-                admitted = clone_admission.admit(self._txn, clone.volume, op, self._writes.now_ns)
+                admitted = clone_admission.admit(WithSnapshots(self._txn), clone.volume, op, self._writes.now_ns)
                 as_of_ns = machine.last_time(self._txn)
                 view = self._view()
             except FsError as refusal:
@@ -215,13 +216,14 @@ class Clones:
     async def _make(self, clone: _Clone, op: ops.Clone, admitted: Admitted, view: View) -> Result:
         """Build the copy and move it into place. Raises ReplicationError."""
         top, cost, tight = admitted
+        source = WithSnapshots(view)
         clone.progress = Progress(0, cost.files + cost.dirs)
         try:
             if tight:
-                walk = clone_walk.pieces(view, top, op.cred)
+                walk = clone_walk.pieces(source, top, op.cred)
                 size = await self._work(lambda: clone_admission.exact(_rested(walk)))
                 clone_admission.require_volume(self._txn, clone.volume, size)
-            walk = _rested(clone_walk.pieces(view, top, op.cred))
+            walk = _rested(clone_walk.pieces(source, top, op.cred))
             used = 0
             while batch := await self._work(_next_step, walk):
                 if clone.unwanted:

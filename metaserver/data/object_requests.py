@@ -24,6 +24,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Volume
 from keelfs.core.ops import compact_chunk
 from keelfs.core.tree import contents
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import buckets, settings
 from keelfs.metaserver.buckets import Block, VolumeObjects
 from keelfs.metaserver.data import readable
@@ -41,9 +42,9 @@ _REQUEST_S: Final = 0.0005
 class ObjectRequests:
     """For one leadership."""
 
-    def __init__(self, resources: ServerResources) -> None:
+    def __init__(self, resources: ServerResources, txn: ReadTxn) -> None:
         self._resources = resources
-        self._txn = resources.store
+        self._txn = txn
         self._tasks = BackgroundTasks()
         self._under_way: Counter[int] = Counter()  # by session
 

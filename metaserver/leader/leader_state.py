@@ -86,9 +86,9 @@ class LeaderState:
             resources, self.tables, self.writes, self.stores, self.mirroring.followed_by, self.owns_data
         )
         self.activity: Final = LeaderActivity(resources)
-        self.pages: Final = listing_pages.ListingPages(store)
+        self.pages: Final = listing_pages.ListingPages(self.tables.shown)
         store.on_written = self.pages.written  # the store outlives the leadership, so `end` unsubscribes
-        self._objects = ObjectRequests(resources)
+        self._objects = ObjectRequests(resources, self.tables.shown)
         self.barrier: Final = (
             Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
             if resources.in_cluster
@@ -120,7 +120,7 @@ class LeaderState:
     def _make_streams(self) -> SessionStreams:
         resources, tables, background = self._resources, self.tables, self.background
         queries = Queries(
-            resources.store,
+            tables.shown,
             tables.interest,
             tables.open_files,
             background.orphans,
@@ -136,7 +136,7 @@ class LeaderState:
             resources.on_damage,
         )
         attachments = Attachments(
-            resources.store,
+            tables.shown,
             tables.permits,
             self.sessions,
             tables.budgets,

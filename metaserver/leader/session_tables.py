@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.metaserver.data import cache_groups
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.table import LeaseTable
@@ -41,8 +42,9 @@ class SessionTables:
         store, clock = resources.store, resources.clock
         self.sessions: Final = sessions
         self.open_files: Final = OpenFiles(on_free)
+        self.shown: Final = WithSnapshots(store)  # the state as sessions see it
         self.locks: Final = LockCounts(store)
-        self.permits: Final = Permits(store, resources.policy, self.open_files)
+        self.permits: Final = Permits(self.shown, resources.policy, self.open_files)
         self.acknowledgements: Final = Acknowledgements(clock, self._too_slow, self._delayed)
         self.interest: Final = CacheInterest(
             resources.config.watches_per_stream, self.acknowledgements, self.open_files, leases.covers

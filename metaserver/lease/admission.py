@@ -300,7 +300,7 @@ def _tops(stream: Stream) -> tuple[int, ...]:
 
 
 def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
-    """Clones, the trash, accounts of trees, and strong reads at a mirror depend on directories that they do not name."""
+    """Clones, snapshots, the trash, and accounts depend on directories that they do not name. So do a mirror's strong reads."""
     if kind == "getxattr":
         return bool(message.name.startswith(b"keel."))
-    return kind in ("clone", "list_removed") or (kind == "confirm" and stream.position is not None)
+    return kind in ("clone", "create_snapshot", "list_removed") or (kind == "confirm" and stream.position is not None)

@@ -22,5 +22,8 @@ EXTRA: Final[dict[type, Callable[[Any], int]]] = {
     ops.CopyRange: lambda op: min(op.length >> 16, 32),
     ops.Fallocate: lambda op: min(op.length >> 20, 32),
     ops.LeaseIds: lambda op: 4 + len(op.returned) // 16,
+    ops.CreateSnapshot: lambda op: 8 + op.path.count(b"/") // 8,
+    ops.DeleteSnapshot: lambda _: 8,
+    ops.HoldSnapshot: lambda _: 2,
     ops.Clone: lambda _: -1,  # it waits outside the write queue, perhaps for minutes
 }

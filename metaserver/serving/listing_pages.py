@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from keelfs.core import keys, reads
+from keelfs.core.snapshots import namespace
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.store.overlay import GROUP_BYTES
 from keelfs.protocol import wire
@@ -81,6 +82,8 @@ def _encode(read: reads.Page, directories: frozenset[int], hidden: frozenset[int
     response, entries = meta_pb2.Response(), read.entries
     linked = _add_entries(response, read, hidden)
     sources = frozenset([keys.listings(read.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
+    if not namespace.is_live(read.directory.ino):  # a snapshot never changes, but another one may get its slot
+        sources |= {keys.snapshot(read.directory.volume, namespace.split(read.directory.ino)[0])}
     return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, read.eof, directories, hidden, linked, sources)
 
 
@@ -106,7 +109,7 @@ class ListingPages:
         was_kept = page is not None
         if page is None:
             read = self._read(key, hidden_among)
-            if len(read.page.entries) < ENTRIES_MIN or not self._is_asked_again(key):
+            if len(read.page.entries) < ENTRIES_MIN or namespace.is_list(key.ino) or not self._is_asked_again(key):
                 response.eof, size = read.page.eof, sum([len(one.name) + _ENTRY_BYTES for one in read.page.entries])
                 return _add_entries(response, read.page, read.hidden), size
             self._keep(key, page := _encode(*read))

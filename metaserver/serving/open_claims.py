@@ -95,7 +95,7 @@ class _Claims:
         return is_open
 
     async def _was_inside(self, inode: Inode) -> bool:
-        if inode.is_dir:
+        if inode.is_dir or self._guard.txn.is_read_only(inode.ino):
             return False
         if inode.nlink:
             return await self._was_trashed_from_inside(inode)

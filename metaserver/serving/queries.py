@@ -7,6 +7,7 @@ its own volume; for any other number it gets ENOENT.
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -18,12 +19,12 @@ from keelfs.core.codec import KeptAccount
 from keelfs.core.context import gone
 from keelfs.core.data import digests
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode.permission import READ, require
+from keelfs.core.inode.permission import READ, WRITE, require
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
 from keelfs.core.ops.lock import requested
+from keelfs.core.snapshots.namespace import WithSnapshots, is_live
 from keelfs.core.space import quotas
-from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.orphans import Orphans
@@ -33,7 +34,7 @@ from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
-from keelfs.metaserver.serving import snapshot_list
+from keelfs.metaserver.serving import read_only, snapshot_list
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
@@ -48,13 +49,15 @@ from keelfs.protos import meta_pb2
 _log = get_logger(__name__)
 
 CHUNKS_MAX: Final = 64
+#: In one page of a listing. An entry of a snapshot takes several times as long to read as a live one.
+_SNAPSHOT_ENTRIES_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Queries:
     """Answers reads for all sessions."""
 
-    txn: ReadTxn
+    txn: WithSnapshots
     interest: CacheInterest
     open_files: OpenFiles
     orphans: Orphans
@@ -134,6 +137,11 @@ def _shown(query: Queries, session: LiveSession, stream: Stream, ino: int) -> In
     return inode
 
 
+def _require_writable(query: Queries, ino: int) -> None:
+    if query.txn.is_read_only(ino):
+        raise read_only.refusal()
+
+
 def _hold(query: Queries, session: LiveSession, ino: int) -> None:
     """Record that the session has the inode open. Raises ENFILE when it has too many."""
     if query.open_files.is_full(session.id) and not query.open_files.is_open(session.id, ino):
@@ -172,6 +180,8 @@ def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
 def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.readdir
     limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
+    if not is_live(m.ino):
+        limit = min(limit, _SNAPSHOT_ENTRIES_MAX)
     directory, unlisted = reads.listable(query.txn, m.ino, wire.decode_cred(m.cred))
     ino, interest = _own(session, directory).ino, query.interest
     interest.saw(stream, directory)
@@ -188,6 +198,9 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
 def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.open
     inode = _own(session, reads.open_check(query.txn, m.ino, m.flags, wire.decode_cred(m.cred)))
+    is_read_only = query.txn.is_read_only(inode.ino)
+    if is_read_only and m.flags & (os.O_ACCMODE | os.O_TRUNC):
+        raise read_only.refusal()
     if inode.nlink == 0 and query.orphans.is_reaping(inode.ino):
         raise FsError(errno.ESTALE, f"inode {inode.ino} is being removed")
     if query.sweeper.forbids(inode):
@@ -195,7 +208,8 @@ def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Requ
     slices = reads.read_slices(query.txn, inode.ino, 0, 1) if m.want_slices and inode.is_reg else None
     _hold(query, session, inode.ino)
     query.interest.saw(stream, inode)
-    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), removed=reads.is_removed(query.txn, inode))
+    removed = not is_read_only and reads.is_removed(query.txn, inode)
+    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), removed=removed)
     if slices is not None:
         stream.account(wire.encode_slices(response, slices))
 
@@ -246,7 +260,11 @@ def _listxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2
 
 
 def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    size, inodes = quotas.gauges(query.txn, _own(session, reads.getattr(query.txn, r.statfs.ino)))
+    inode = _own(session, reads.getattr(query.txn, r.statfs.ino))
+    if query.txn.is_read_only(inode.ino):  # it has no limits of its own
+        top = reads.volume(query.txn, inode.volume).root if stream.guard is None else stream.guard.subtree.top
+        inode = reads.getattr(query.txn, top)
+    size, inodes = quotas.gauges(query.txn, inode)
     made = stream.frame.responses.add(id=r.id).statfs
     made.SetInParent()
     made.bytes_total, made.bytes_used = size
@@ -279,6 +297,8 @@ def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta
 
 def _access(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.access
+    if m.mask & WRITE:
+        _require_writable(query, m.ino)
     inode = _own(session, reads.access(query.txn, m.ino, m.mask, wire.decode_cred(m.cred)))
     query.interest.saw(stream, inode)
     stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
@@ -313,6 +333,7 @@ def _lock_wait(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2
 
 def _reserve_room(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.reserve_room
+    _require_writable(query, m.ino)
     inode = _own(session, reads.getattr(query.txn, m.ino))
     pool, granted = query.reservations.reserve(session.id, inode, m.least, m.wanted)
     stream.frame.responses.add(id=r.id, first=pool, count=granted)
@@ -330,6 +351,7 @@ def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
 
 
 def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    _require_writable(query, r.acquire_lease.ino)
     query.lessor.acquire(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
 
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final, Protocol, TypeVarTuple
 
 from keelfs.core import machine
-from keelfs.core.entry import Clone, CommitSlices, CompactChunk, Item, LeaseIds, MkDir, Repack, Result, SetLock
+from keelfs.core.entry import Clone, CommitSlices, CompactChunk, Item, LeaseIds, MkDir, Op, Repack, Result, SetLock
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.metaserver.access.guard import Forbidden
@@ -27,6 +27,7 @@ from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
 from keelfs.metaserver.replica.writes import Done, Writes
+from keelfs.metaserver.serving import read_only
 from keelfs.metaserver.serving.queries import QUERIES, Queries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import changes_data
@@ -213,6 +214,8 @@ class Requests:
                 raise FsError(errno.EINVAL, f"{kind} without seq")
             op = wire.accept(request, kind)
             item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after)
+            if read_only.may_concern(op) and self._answers_read_only(session, stream, request, op):
+                return
             self._require_within_limits(stream, item)
             if stream.guard is not None:
                 self._begin_growth(session, stream.guard.subtree, request, kind)
@@ -239,6 +242,19 @@ class Requests:
             self._queries.clones.submit(item, raw, session.volume, done, [one.clones for one in stream.budget.levels[::-1]])
         else:
             self._writes.submit(item, raw, done, session.volume)
+
+    def _answers_read_only(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, op: Op) -> bool:
+        """Whether the change concerns a snapshot, and has its answer now. Raises FsError. A journal's `.snapshots` is older
+        than the snapshots, and hides them."""
+        if request.at_ns or self._writes.is_again(session.id, request.seq):
+            return False
+        try:
+            result = read_only.answer(self._txn, session.volume, op)
+        except CorruptState as damage:
+            raise self._queries.damaged(session, type(op).__name__, damage) from damage
+        if result is not None:
+            wire.encode_result(stream.frame, request.id, result)
+        return result is not None
 
     def _begin_growth(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
         """Raise FsError if the change takes quota that is reserved for others, unless it was done already."""

@@ -37,6 +37,8 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
         then = SnapshotView(txn, one).inode(one.directory)
         if then is None or (cred.enforce and not is_owner(then, cred)) or (guard and not guard.subtree.owns(then)):
             return False
+        if guard is not None and not guard.subtree.shows(one):  # its directory was moved out of the grant
+            return False
         return leads_to(txn, root, one.path) != one.directory
 
     if m.displaced:

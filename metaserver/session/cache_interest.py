@@ -32,6 +32,8 @@ from keelfs.core.entry import Arrivals, Item, Op, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.permission import READ
 from keelfs.core.model import Inode
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import INO_BITS, number_in, split
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.endings import OVERWATCHED
@@ -147,6 +149,8 @@ class CacheInterest:
         self._watches[ino] = bits | bit if bits else bit  # a high bit is a large object: share it
         self._counts[slot] += 1
         if self._counts[slot] <= self._watches_max:
+            if ino >> INO_BITS > 0:
+                self.watch(stream, _whole_snapshot(stream.volume, ino >> INO_BITS))
             return
         if stream.guard is not None and not stream.guard.subtree.is_whole:
             stream.end(OVERWATCHED)
@@ -174,7 +178,8 @@ class CacheInterest:
     @property
     def handlers(self) -> Handlers:
         touching = {kind: partial(self._on_touched, touch) for kind, touch in INVALIDATIONS.items()}
-        return touching | {ops.Sweep: self._on_swept, ops.SetVolume: self._on_swept, ops.Reap: self._on_reaped}
+        swept = dict.fromkeys((ops.Sweep, ops.SetVolume), self._on_swept)
+        return {**touching, **swept, ops.Reap: self._on_reaped, ops.DeleteSnapshot: self._on_snapshot_deleted}
 
     def _on_touched(self, touch: _Touch, item: Item, result: Result) -> None:
         """Send invalidations to the other streams, and record what the author learns from the result."""
@@ -195,12 +200,23 @@ class CacheInterest:
         seq = item.seq or (next(self._own_seqs) if self._moved else 0)  # `keelfs file remove` has none
         if self._notified:
             if author is not None:
-                self._notified.discard(author)  # of what its operation has changed in the trash
+                self._notified.discard(author)  # of what its operation has changed in the trash or in `.snapshots`
             self._acknowledgements.notified(item.session, seq, self._notified)
             self._notified.clear()
         while self._moved:
             end = self._open_files.presume(*self._moved.pop())
             self._acknowledgements.then(item.session, seq, partial(_call_after, end))
+
+    def _on_snapshot_deleted(self, item: Item, result: Result) -> None:
+        """One invalidation stands for all its inodes."""
+        if result.arrivals:
+            listing, slot = result.arrivals[0][0], catalog.slot_of(result.first)
+            bits = self._watches.get(_whole_snapshot(listing.volume, slot), 0) | self._watches.get(listing.ino, 0)
+            for one in _slots((bits | self._everything.get(listing.volume, 0)) & self._volumes.get(listing.volume, 0)):
+                self._streams[one].notify_snapshot(number_in(slot, split(listing.ino)[1]))
+                self._notified.add(self._streams[one])
+            result = result._replace(inode=result.inode or listing)  # its directory may be gone
+        self._on_touched(_nothing, item, result)
 
     def evict(self, leaseholder: Stream, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
         """Before `leaseholder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes
@@ -326,6 +342,11 @@ class CacheInterest:
             self.watch(stream, inode.ino)
 
 
+def _whole_snapshot(volume: int, slot: int) -> int:
+    """In place of an inode: watched by each stream that watches an inode of the snapshot."""
+    return -number_in(slot, volume)
+
+
 def _call_after(call: Callable[[], None], after_s: float) -> None:
     if after_s:
         asyncio.get_running_loop().call_later(after_s, call)
@@ -429,4 +450,5 @@ INVALIDATIONS: Final[dict[type[Op], _Touch]] = {
     ops.RemoveXattr: _changed,
     ops.SetFlags: _changed,
     ops.SetLock: _nothing,
+    **dict.fromkeys((ops.CreateSnapshot, ops.DeleteSnapshot, ops.HoldSnapshot), _nothing),  # but see Result.arrivals
 }

@@ -87,6 +87,11 @@ class Outbox:
         note.data = data
         self._notified()
 
+    def notify_snapshot(self, root: int) -> None:
+        """Queue InvalInode for all inodes of a deleted snapshot."""
+        self.frame.notifications.add(inval_inode=meta_pb2.InvalInode(ino=root, data=True, whole_snapshot=True))
+        self._notified()
+
     def notify_entry(self, parent: int, name: bytes) -> None:
         """Queue InvalEntry."""
         note = self.frame.notifications.add().inval_entry

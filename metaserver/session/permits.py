@@ -25,7 +25,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Inode
-from keelfs.core.txn import ReadTxn
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.permit import Permit
@@ -58,7 +58,7 @@ def denied(refusal: Denied) -> Ending:
 class Permits:
     """For one leadership."""
 
-    def __init__(self, txn: ReadTxn, policy: Policy, open_files: OpenFiles) -> None:
+    def __init__(self, txn: WithSnapshots, policy: Policy, open_files: OpenFiles) -> None:
         self._txn = txn
         self.policy: Final = policy
         self._open_files = open_files
@@ -119,12 +119,18 @@ class Permits:
     @property
     def handlers(self) -> Handlers:
         changing = (ops.Rename, ops.RmDir, ops.RemoveTree, ops.Clone, ops.SetAttr, ops.SetXattr, ops.RemoveXattr)
-        return {**dict.fromkeys(changing, self._on_changed), ops.SetVolume: self._on_volume_set}
+        others: Handlers = {ops.SetVolume: self._on_volume_set, ops.DeleteSnapshot: self._on_snapshot_deleted}
+        return {**dict.fromkeys(changing, self._on_changed), **others}
 
     def _on_changed(self, _: ops.Item, result: ops.Result) -> None:
         inode, other = result.inode, result.other
         if inode is not None and (inode.is_dir or (other is not None and other.is_dir)):
             self._generations[inode.volume] += 1
+
+    def _on_snapshot_deleted(self, _: ops.Item, result: ops.Result) -> None:
+        """A snapshot of another directory may get its inode numbers."""
+        for directory, _name in result.arrivals:
+            self._generations[directory.volume] += 1
 
     def _on_volume_set(self, item: ops.Item, _: ops.Result) -> None:
         """ACLs may have been switched on or off."""

@@ -117,6 +117,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "copy_file_range to there": pb.CopyRange(ino=own.file, ino2=file, length=3),
         "compact": pb.CompactChunk(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
         "check a copy": pb.CheckCopy(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
+        "create a snapshot": pb.CreateSnapshot(ino=top, name=b"new"),
         "repack": pb.Repack(slice=number, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[file], chunks=[0]),
     }
 
@@ -138,6 +139,8 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
         "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62),
         "claim deletes": pb.ClaimDeletes(limit=9),
+        "delete a snapshot": pb.DeleteSnapshot(number=1),
+        "hold a snapshot": pb.HoldSnapshot(number=1, hold="job"),
         "finish deletes": pb.FinishDeletes(slices=[1]),
     }
 

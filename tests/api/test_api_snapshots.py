@@ -10,13 +10,11 @@ import pytest
 import keelfs
 from keelfs.base.errors import ClientError
 from keelfs.cli.commands import snapshot
-from keelfs.cli.commands.cluster.members import finalize
 
 
 def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
     volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    finalize(volume.url)
     data = f"{volume.url}/data"
     volume.mkdir("data")
     volume.write_bytes("data/f", bytes(100))

@@ -9,6 +9,7 @@ from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.entry import ROOT
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.serving import snapshot_list
@@ -65,7 +66,7 @@ def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory() -> None
 
     def seen(users: tuple[int, ...]) -> list[bytes]:
         grant, page = Grant("eve", Role.MOUNT, path=b"a", users=users, groups=users), pb.Response()
-        guard = Guard(world.txn, grant, Subtree(world.txn, grant, own), 1, lambda *_: False, b"")
+        guard = Guard(shown := WithSnapshots(world.txn), grant, Subtree(shown, grant, own), 1, lambda *_: False, b"")
         snapshot_list.page(world.txn, guard, pb.ListSnapshots(ino=own.ino, displaced=b"/"), page)
         return [one.name for one in page.snapshots]
 

@@ -80,7 +80,7 @@ async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         monkeypatch.setattr(formats, "NEWEST", NEW)
-        await harness.volume("second")
+        await harness.make_volume("second")
         index = harness.server.store.index_applied
         refused = await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))
         assert (refused.errno, harness.server.store.index_applied) == (errno.ENOSYS, index)
@@ -93,7 +93,7 @@ async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses
 
 async def test_a_new_cluster_has_the_newest_format_and_leases_that_old_mounts_accept(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness:
-        peer = await harness.peer(leases=True)
+        peer = await harness.peer(leases=True, acknowledges=True)
         assert formats.of_state(harness.server.store) == formats.NEWEST
         assert (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease.format == OLD
 

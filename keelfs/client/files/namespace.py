@@ -30,7 +30,7 @@ RENAME_WHITEOUT: Final = 4
 #: The start of the hidden name of `link_over`.
 STAGED: Final = b".keelfs-upload-"
 #: Names that exist although no listing contains them: always ask the metadata service.
-_UNLISTED: Final = (b".", b"..", b".trash")
+_UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
 _DIRECTORY: Final = stat.S_IFDIR >> 12
 
 

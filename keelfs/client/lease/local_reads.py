@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from keelfs.core import footprint, reads
 from keelfs.core.errors import CorruptState
+from keelfs.core.snapshots import namespace
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 from keelfs.protocol.wire import READDIR_DEFAULT, decode_cred, encode_attr, encode_slices
 from keelfs.protos import meta_pb2 as pb
@@ -30,6 +32,8 @@ def sums_up(kind: str, message: Any) -> bool:
 
 
 def _lookup(txn: ReadTxn, m: pb.Lookup) -> pb.Response:
+    if m.name == namespace.NAME and directory.find(txn, m.parent, m.name) is None:
+        raise CorruptState("only the service knows whether the directory has snapshots")
     return pb.Response(attr=attr_of(reads.lookup(txn, m.parent, m.name, decode_cred(m.cred))))
 
 

@@ -28,6 +28,7 @@ from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
 from keelfs.core.inode import ancestors
 from keelfs.core.model import SPILL_MAX, Ino
+from keelfs.core.snapshots import namespace
 from keelfs.protocol.wire import accept, encode_result
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -200,6 +201,8 @@ class Router:
         state = self.state
         if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
             return None
+        if namespace.NAME in (getattr(message, "name", b""), getattr(message, "name2", b"")):  # it may exist without a record
+            return None
         if kind == "mkdir" and state.levels.get(message.parent, 1) < 1:
             return None
         if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
@@ -313,6 +316,8 @@ class Router:
         # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
         if kind in _INDEPENDENT or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)
+        elif kind == "create_snapshot":  # as for a clone
+            answer = self.journal.after(self.journal.last, partial(self.journal.send, request))
         else:
             answer = self.journal.send(request, urgent=kind != "note_reads")
         answer.add_done_callback(partial(self._correct, self.held.departures.tick))

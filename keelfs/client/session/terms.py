@@ -28,7 +28,7 @@ from keelfs.protos import meta_pb2 as pb
 REWRITING: Final = frozenset(
     (
         *("unlink", "rmdir", "rename", "setxattr", "removexattr", "set_flags"),
-        *("repack", "claim_deletes", "finish_deletes"),
+        *("repack", "claim_deletes", "finish_deletes", "create_snapshot", "delete_snapshot", "hold_snapshot"),
     )
 )
 #: Requests that need at least an append-only grant.

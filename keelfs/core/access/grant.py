@@ -70,6 +70,7 @@ class Grant:
     sessions: int = 0  # at a time; 0: the server's default
     networks: tuple[str, ...] = ()  # source addresses in CIDR notation; empty: any
     expires_s: int = 0  # since the epoch; 0: never
+    snapshots: bool = False  # may create, delete and hold snapshots inside `path`; a plain grant always may
 
     @property
     def subject(self) -> tuple[Role, str, bytes]:
@@ -122,6 +123,7 @@ def intersect(grant: Grant, limit: Grant) -> Grant | None:
         groups=groups,
         squash=grant.squash or limit.squash,
         quotas=grant.quotas and limit.quotas,
+        snapshots=(grant.snapshots or grant.is_plain) and limit.snapshots,
     )
 
 
@@ -233,6 +235,7 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "groups": lambda value: _several(_number, GROUPS_MAX, value),
     "squash": lambda value: _typed(bool, value),
     "quotas": lambda value: _typed(bool, value),
+    "snapshots": lambda value: _typed(bool, value),
     "sessions": _number,
     "networks": lambda value: _several(_network, NETWORKS_MAX, value),
     "expires_s": lambda value: _number(value, _YEAR_9999_S),

@@ -22,6 +22,7 @@ from keelfs.core.model import Inode
 from keelfs.core.naming import MAKE, require_name
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import ANYWHERE, SLOTS, Scope, Snapshot
+from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -53,8 +54,9 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
     one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period)
+    arrivals = namespace.entries_of(txn, one, inode)
     catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers))))
-    return Result(inode=inode, first=number)
+    return Result(inode=inode, first=number, arrivals=arrivals)
 
 
 def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
@@ -63,7 +65,7 @@ def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
     if one.holds:
         raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(one.holds)}; release them first")
     catalog.delete(txn, one, ctx.version)
-    return Result(inode=inode, first=one.number)
+    return Result(inode=inode, first=one.number, arrivals=namespace.entries_of(txn, one, inode))
 
 
 def hold(txn: WriteTxn, ctx: Context, op: HoldSnapshot) -> Result:
@@ -87,7 +89,7 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
         raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it")
     value = txn.get(keys.inode(one.directory))
     inode = None if value is None else codec.decode_inode(one.directory, value)
-    _require_owner(inode or load_for(namespace.WithSnapshots(txn), ctx, namespace.root_of(one)), op.cred)
+    _require_owner(inode or load_for(SnapshotView(txn, one), ctx, one.directory), op.cred)
     return one, inode
 
 

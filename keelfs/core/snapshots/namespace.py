@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.model import DIRECTORY_SIZE, FIRST_COOKIE, Ino, Inode
@@ -51,9 +52,30 @@ def is_live(ino: int) -> bool:
     return not ino >> INO_BITS
 
 
+def is_list(ino: int) -> bool:
+    """Whether this is the number of a `.snapshots`."""
+    return ino >> INO_BITS == _LIST
+
+
 def split(ino: int) -> tuple[int, int]:
     """The slot of a number, and the number that the inode has or had in the live state."""
     return divmod(ino, 1 << INO_BITS)
+
+
+def has_list(txn: ReadTxn, directory: Inode | None) -> bool:
+    """Whether a live directory has a `.snapshots`."""
+    if directory is None or not directory.nlink:
+        return False
+    newest = catalog.head(txn, directory.volume, directory.ino).newest
+    return bool(newest[Scope.USER] or newest[Scope.BACKUP])
+
+
+def entries_of(txn: ReadTxn, one: Snapshot, directory: Inode | None) -> Arrivals:
+    """The entries that come and go with a snapshot, for the caches of mounts. Call it while the catalog lacks the snapshot."""
+    if one.scope is Scope.TASK:
+        return ()
+    listing = _list_inode(txn, one.volume, one.directory)
+    return (listing, one.name), *([] if directory is None or has_list(txn, directory) else [(directory, NAME)])
 
 
 class WithSnapshots:
@@ -61,12 +83,15 @@ class WithSnapshots:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
+        self._get = txn.get
         self._views: dict[int, SnapshotView] = {}  # by the numbers of inodes that were found in a snapshot
 
     def get(self, key: bytes, /) -> bytes | None:
+        value = self._get(key)  # first, because every live read passes here
+        if value is not None:
+            return value
         if key[1:3] == _LIVE or key[0] not in history.KINDS:
-            value = self._txn.get(key)
-            return self._entry_of_list(key) if value is None and key[9:] == NAME else value
+            return self._entry_of_list(key) if key[9:] == NAME else None
         number = keys.number_at(key)
         if number >> INO_BITS == _LIST:
             return self._in_list(split(number)[1], key)
@@ -82,10 +107,14 @@ class WithSnapshots:
         if slot == _LIST:
             return iter([pair for pair in self._listing(ino) if pair[0].startswith(prefix) and pair[0] > after])
         if (view := self.view_of(number)) is None:
-            return iter(())
+            return self._txn.scan(prefix, after)
         pairs = view.scan(_renumbered(prefix, _LIVE), _renumbered(after, _LIVE) if after else b"")
         kind, upper = prefix[:1], prefix[1:3]
         return ((_renumbered(key, upper), self._shown(view, number, kind, value)) for key, value in pairs)
+
+    def is_read_only(self, ino: int) -> bool:
+        """Whether this is a `.snapshots`, or an inode below one. After many restores, live numbers are as high as these."""
+        return not is_live(ino) and self._get(keys.inode(ino)) is None and self.get(keys.inode(ino)) is not None
 
     # --- inside a snapshot ----------------------------------------------------------------------------------------------
 
@@ -98,7 +127,7 @@ class WithSnapshots:
         slot, ino = split(number)
         owner = self._live(ino) or history.find(self._txn, ino)
         snapshot = catalog.in_slot(self._txn, owner.volume, slot) if owner is not None and slot in SLOTS else None
-        if snapshot is None:
+        if snapshot is None or snapshot.scope is Scope.TASK:
             return None
         view = SnapshotView(self._txn, snapshot)
         inode = view.inode(ino)
@@ -143,7 +172,7 @@ class WithSnapshots:
         if kind != keys.INODE:
             return value
         if ino == view.snapshot.directory:
-            return codec.with_parent(value, list_of(ino) if self._has_list(self._live(ino)) else 0)
+            return codec.with_parent(value, list_of(ino) if has_list(self._txn, self._live(ino)) else 0)
         parent = codec.inode_parent(value)
         return codec.with_parent(value, parent and upper | parent)
 
@@ -153,34 +182,20 @@ class WithSnapshots:
         value = self._txn.get(keys.inode(ino))
         return None if value is None else codec.decode_inode(ino, value)
 
-    def _has_list(self, directory: Inode | None) -> bool:
-        if directory is None or not directory.nlink:
-            return False
-        newest = catalog.head(self._txn, directory.volume, directory.ino).newest
-        return bool(newest[Scope.USER] or newest[Scope.BACKUP])
-
     def _entry_of_list(self, key: bytes) -> bytes | None:
         directory = self._live(keys.number_at(key)) if key[:1] == keys.DENTRY else None
-        return codec.encode_dentry(list_of(directory.ino), _DIRECTORY, 0) if directory and self._has_list(directory) else None
+        return codec.encode_dentry(list_of(keys.number_at(key)), _DIRECTORY, 0) if has_list(self._txn, directory) else None
 
     def _in_list(self, ino: int, key: bytes) -> bytes | None:
         directory = self._live(ino)
-        if directory is None or not self._has_list(directory):
+        if directory is None or not has_list(self._txn, directory):
             return None
         if key[:1] == keys.INODE:
-            return codec.encode_inode(self._list_inode(directory))
+            return codec.encode_inode(_list_inode(self._txn, directory.volume, ino))
         if key[:1] == keys.TREE:
             return codec.encode_usage(0, 0, 0, 0, 0)
         one = catalog.by_name(self._txn, directory.volume, ino, key[9:]) if key[:1] == keys.DENTRY else None
         return None if one is None or one.scope is Scope.TASK else codec.encode_dentry(root_of(one), _DIRECTORY, one.number)
-
-    def _list_inode(self, directory: Inode) -> Inode:
-        """Everybody who may enter the directory may list its snapshots. Each has the permissions of its moment."""
-        head = catalog.head(self._txn, directory.volume, directory.ino)
-        newest = max(head.newest[Scope.USER], head.newest[Scope.BACKUP])
-        times = [catalog.known(self._txn, directory.volume, newest).created_ns] * 4
-        fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.total, DIRECTORY_SIZE, directory.volume, directory.ino, 0, 0)
-        return Inode._make((list_of(directory.ino), *fixed, newest + FIRST_COOKIE, *times, head.version, 0, 0, 0, 0, 0, 0))
 
     def _listing(self, ino: int) -> list[tuple[bytes, bytes]]:
         directory = self._live(ino)
@@ -190,6 +205,15 @@ class WithSnapshots:
             for one in found
             if one.scope is not Scope.TASK
         ]
+
+
+def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
+    """Everybody who may enter the directory may list its snapshots. Each has the permissions of its moment."""
+    head = catalog.head(txn, volume, directory)
+    newest = max(head.newest[Scope.USER], head.newest[Scope.BACKUP])
+    times = [newest and catalog.known(txn, volume, newest).created_ns] * 4
+    fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.total, DIRECTORY_SIZE, volume, directory, 0, 0)
+    return Inode._make((list_of(directory), *fixed, newest + FIRST_COOKIE, *times, head.version, 0, 0, 0, 0, 0, 0))
 
 
 def _renumbered(key: bytes, upper: bytes) -> bytes:

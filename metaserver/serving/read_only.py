@@ -1,0 +1,47 @@
+"""Answers the changes that name a `.snapshots`, or an inode below one. The core does not know these, so nothing is logged."""
+
+from __future__ import annotations
+
+import errno
+
+from keelfs.core import footprint
+from keelfs.core.entry import Clone, CopyRange, Link, Op, Rename, Result, RmDir, SetLock, Unlink
+from keelfs.core.errors import FsError
+from keelfs.core.lock.locks import F_UNLCK, F_WRLCK
+from keelfs.core.snapshots.namespace import INO_BITS, NAME, WithSnapshots, is_list, list_of
+from keelfs.core.tree import directory
+
+
+def refusal() -> FsError:
+    return FsError(errno.EROFS, "snapshots are read-only")
+
+
+def may_concern(op: Op) -> bool:
+    """A quick test, which nearly every change fails."""
+    numbers = getattr(op, "ino", 0) | getattr(op, "parent", 0) | getattr(op, "ino2", 0) | getattr(op, "parent2", 0)
+    return bool(numbers >> INO_BITS) or NAME in (getattr(op, "name", b""), getattr(op, "name2", b""))
+
+
+def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
+    """The result of a change; None if the core decides it. Raises FsError, CorruptState."""
+
+    def is_read_only(ino: int) -> bool:
+        return txn.is_read_only(ino) and any(one.volume == volume for one in footprint.find_all(txn, [ino]))
+
+    if any(is_read_only(getattr(op, field, 0)) for field in ("parent", "parent2", "ino2")):
+        raise refusal()
+    for parent, name in ((getattr(op, "parent" + side, 0), getattr(op, "name" + side, b"")) for side in ("", "2")):
+        entry = directory.find(txn, parent, name) if name == NAME else None
+        if entry is not None and entry.ino == list_of(parent) and is_read_only(entry.ino):
+            raise refusal() if isinstance(op, Unlink | RmDir | Rename) else FsError(errno.EEXIST, "the directory has snapshots")
+    if not is_read_only(ino := getattr(op, "ino", 0)):
+        return None
+    if isinstance(op, Clone):
+        if is_list(ino):
+            raise FsError(errno.EINVAL, ".snapshots cannot be cloned; clone one of the snapshots in it")
+        return None
+    if isinstance(op, SetLock) and op.type != F_WRLCK:  # no write lock can be in the way, so nothing has to be recorded
+        return Result(inode=None if op.type == F_UNLCK else footprint.find(txn, ino))
+    if isinstance(op, CopyRange):  # programs fall back to read(2) and write(2) after this error
+        raise FsError(errno.EOPNOTSUPP, "the source is in a snapshot")
+    raise FsError(errno.EXDEV, "the file is in a snapshot") if isinstance(op, Link) else refusal()
