@@ -182,6 +182,16 @@ def answers_behind() -> None:
     patch(ForwardedSession, __init__=init)
 
 
+def saves_no_data() -> None:
+    """A snapshot keeps the old names and attributes of files, but not their old data."""
+    from keelfs.core import keys
+    from keelfs.core.snapshots import preserving
+
+    original = preserving._is_seen
+
+    patch(preserving, _is_seen=lambda of, key, old, new: key[:1] != keys.CHUNK and original(of, key, old, new))
+
+
 def hears_nothing() -> None:
     """A mount does not listen when it is told that others have changed something."""
     from keelfs.client.files.metadata_cache import MetadataCache
@@ -327,6 +337,7 @@ _ALL: Final = (
     Defect("drops-writes", SERVER, "register", "none", drops_writes),
     Defect("skips-changes", SERVER, "changes", "none", skips_changes),
     Defect("answers-behind", SERVER, "mirrors", "none", answers_behind),
+    Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),

@@ -62,6 +62,7 @@ _SHORT: Final = (
     ("crash-order", "kill-client"),
     ("closed-files", "away"),
     ("models", "group"),
+    ("snapshots", "mixed-store"),
 )
 _EVERYTHING: Final = tuple((workload, nemesis) for nemesis in NEMESES for workload in WORKLOADS if suits(workload, nemesis))
 _MIXED: Final = tuple((workload, "mixed-store" if suits(workload, "mixed-store") else "mixed") for workload in WORKLOADS)

@@ -81,7 +81,7 @@ def why_not(plan: Plan) -> str:
     if not suits(plan.workload, plan.nemesis):
         lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
-    if plan.subdir and plan.workload in ("calls", "changes", *WITH_GROUP):
+    if plan.subdir and plan.workload in ("calls", "changes", "snapshots", *WITH_GROUP):
         return f"{plan.workload} needs mounts of the whole volume"
     return network.why_not() or needs.why_not() or (disk.why_not() if plan.workload in WITH_GROUP else "")
 
@@ -137,7 +137,7 @@ def run(plan: Plan, results: Path, tell: Callable[[str], None]) -> Path:
         servers = [*names.nodes, *names.caches, *filter(None, (names.spare, names.mirror)), *([STORE] if needs.store else [])]
         with network.Lab(servers, names.clients) as lab, _in_hub(lab):
             cluster = Cluster(home, lab, names, needs, _module(plan))
-            if plan.workload == "coherence" and NEMESES[plan.nemesis].at_once > 1:
+            if plan.workload in ("coherence", "snapshots") and NEMESES[plan.nemesis].at_once > 1:
                 cluster.clock_rate_max = CLOCK_RATE_MAX  # a faster leader ends the lease of a mount that is cut off too early
             with cluster:
                 tell("starting the cluster")

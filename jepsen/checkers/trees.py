@@ -173,7 +173,7 @@ def _judge(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[V
                 oldest = len(states) - 1
         if operation.op != LOOK or operation.kind != OK:
             continue
-        wrong = [_difference(state, *operation.result) for state in states[oldest:]]
+        wrong = [difference(state, *operation.result) for state in states[oldest:]]
         if "" not in wrong:
             law = "no mount shows an old state" if coherent else "what is left is a prefix, with all that was synced"
             yield Violation(law, f"{key}: {wrong[-1]}", tuple(filter(None, (last, operation))))
@@ -181,7 +181,7 @@ def _judge(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[V
         oldest += wrong.index("")
 
 
-def _difference(tree: Tree, names: list[str], found: dict[str, list[Any] | None]) -> str:
+def difference(tree: Tree, names: list[str], found: dict[str, list[Any] | None]) -> str:
     """What a look shows that is not in this state."""
     if sorted(tree) != sorted(names):
         return f"{sorted(names)} are there, and not {sorted(tree)}"

@@ -19,6 +19,7 @@ from jepsen.workloads.names import NamesWorkload
 from jepsen.workloads.numbers import NumbersWorkload
 from jepsen.workloads.register import RegisterWorkload
 from jepsen.workloads.renames import RenamesWorkload
+from jepsen.workloads.snapshots import SnapshotsWorkload
 from jepsen.workloads.times import TimesWorkload
 from jepsen.workloads.unlinked import UnlinkedWorkload
 from jepsen.workloads.versions import VersionsWorkload
@@ -42,10 +43,11 @@ _ALL: Final[tuple[Workload, ...]] = (
     ClosedFilesWorkload(),
     ModelsWorkload(),
     TimesWorkload(),
+    SnapshotsWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Those that write more than names and attributes: what happens to the object store matters to them.
-WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order", "closed-files", "models")
+WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order", "closed-files", "models", "snapshots")
 #: Those whose promise holds beyond the end of a session, but only while the mount lives.
 WITH_ABSENCES: Final = ("closed-files",)
 #: Those whose mounts are in a cache group.
