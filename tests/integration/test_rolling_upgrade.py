@@ -175,7 +175,11 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
         cluster.keelfs("cluster", "finalize", cluster.address)  # the last release may have the newest format already
         with cluster.admin(cluster.leader()) as leader:
             assert leader.status().format == formats.NEWEST
-        advance(writers, 5)
+        cluster.keelfs("snapshot", "create", f"{cluster.url}/shared", "upgraded")
+        advance(writers, KEPT + 5)  # mounts of both releases remove every file that the snapshot has
+        kept = {path.name: path.read_bytes() for path in (home / "new/shared/.snapshots/upgraded").iterdir()}
+        assert len(kept) >= 2 * KEPT
+        assert kept == {name: contents(name) for name in kept}
         for one in writers:
             one.has_ended.set()
             one.join()

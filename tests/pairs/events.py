@@ -15,8 +15,9 @@ from typing import Final
 
 import pytest
 
-from tests.cluster import DURABILITY, VOLUME
+from tests.cluster import DURABILITY, VOLUME, Cluster
 from tests.integration import failing_apply
+from tests.pairs.features import seen_in_snapshots
 from tests.pairs.place import Stage
 from tests.takeover.held import Held
 from tests.waiting import wait_for
@@ -35,6 +36,16 @@ def restart(stage: Stage) -> list[Path]:
 def killed_server(stage: Stage) -> list[Path]:
     stage.cluster.server.kill()
     stage.cluster.server.start()
+    return []
+
+
+def failover(stage: Stage) -> list[Path]:
+    """Not in EVENTS, because it needs a stage with three nodes."""
+    stage.cluster.kill(old := stage.cluster.leader())
+    assert stage.cluster.leader() != old
+    stage.cluster.start_nodes([old])
+    stage.cluster.healthy()
+    stage.cluster.same_state()
     return []
 
 
@@ -137,8 +148,15 @@ def quarantine(stage: Stage) -> list[Path]:
 
 
 def mirror(stage: Stage) -> list[Path]:
-    """It runs until the stage ends."""
+    """It runs until the stage ends. Unlike a dump, it has the snapshots."""
     name = f"mirror{next(_NUMBERS)}"
+    top = stage.cluster.mount(name, url=start_mirror(stage, name).url)
+    assert seen_in_snapshots(top / stage.directory) == seen_in_snapshots(stage.tops[1])
+    return [top]
+
+
+def start_mirror(stage: Stage, name: str) -> Cluster:
+    """Returns when it has everything."""
     mirror = stage.held.enter_context(stage.cluster.mirror(f"{name}.server"))
     mirror.server.start()
     index = stage.cluster.status()["index_applied"]
@@ -148,7 +166,7 @@ def mirror(stage: Stage) -> list[Path]:
             return client.mirror_status().index >= index
 
     wait_for(has_all, "the mirror to have everything")
-    return [stage.cluster.mount(name, url=mirror.url)]
+    return mirror
 
 
 EVENTS: Final[tuple[Event, ...]] = (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import itertools
 import os
 import shutil
 import stat
@@ -36,6 +37,7 @@ LIMIT: Final = 64 << 20
 FLAGGED: Final = {"immutable": IMMUTABLE, "append-only": APPEND}
 FAR_S: Final = 200_000_000_000  # some 6,000 years
 ROOT: Final = User(0, 0)
+_SNAPSHOTS: Final = ((".", "outer"), ("versioned", "inner"))
 
 
 def leases(place: Place) -> Check:
@@ -388,6 +390,38 @@ def clone(place: Place) -> Check:
     return check
 
 
+def snapshots(place: Place) -> Check:
+    """Of the place, and of a directory in it. Then live files are overwritten and removed, so only snapshots have their data.
+    Each check creates a snapshot of what the other feature has done, and deletes it again."""
+    volume, folder = place.stage.volume, place.here / "versioned"
+    folder.mkdir()
+    sizes = {"inline": 100, "packed": 9000, "block": 1_100_000}
+    contents = {name: os.urandom(size) for name, size in sizes.items()}
+    for name, data in contents.items():
+        (folder / name).write_bytes(data)  # only closed: the mount may have a lease
+    volume.create_snapshot(f"{place.name}/versioned", "inner")
+    (folder / "inline").write_bytes(b"later")
+    volume.create_snapshot(place.name, "outer")
+    wanted, numbers = seen(place.here), itertools.count()
+    for name in contents:
+        os.truncate(folder / name, 0)  # the trash would keep the data
+    (folder / "packed").rename(place.here.parent / f"{place.name}.packed").unlink()  # elsewhere, or `restore` brings it back
+    place.write(3000, os.urandom(6000))
+
+    def check(place: Place) -> None:
+        name = f"passing{next(numbers)}"
+        volume.create_snapshot(place.name, name)
+        assert (place.there / ".snapshots" / name / "file").read_bytes() == place.contents
+        volume.delete_snapshot(place.name, name)
+        for top in (place.here, place.there):
+            assert seen(top / ".snapshots" / "outer") == wanted
+            assert {path.name: path.read_bytes() for path in (top / "versioned/.snapshots/inner").iterdir()} == contents
+        with pytest.raises(OSError, match="Read-only"):
+            (place.here / ".snapshots" / "outer" / "file").write_bytes(b"")
+
+    return check
+
+
 def shared_range(place: Place) -> Check:
     """copy_file_range: the two are separate from then on."""
     with place.file.open("rb") as source, (place.here / "shared").open("wb") as target:
@@ -550,6 +584,12 @@ def seen(top: Path) -> dict[str, tuple[object, ...]]:
     return found
 
 
+def seen_in_snapshots(top: Path) -> dict[str, object]:
+    """The snapshots that `snapshots` has left in the places below `top`."""
+    folders = [place / below / ".snapshots" / name for place in top.iterdir() for below, name in _SNAPSHOTS]
+    return {str(folder.relative_to(top)): seen(folder) for folder in folders if folder.exists()}
+
+
 def nothing_more(place: Place) -> None:
     """The promise was kept at once; what is left are the others' and the file's contents."""
 
@@ -600,6 +640,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     s3_gateway,  # it needs no lease
     access_list_through_pyfuse3,  # nor do these
     store_limits,
+    snapshots,
 )
 
 #: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.

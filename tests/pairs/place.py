@@ -28,13 +28,13 @@ class Stage:
     """A server, a volume with a trash, and two mounts of it. With a `directory`, all places are in it, and a token confines the
     first mount to it."""
 
-    def __init__(self, home: Path, directory: str = "", *, takeover: bool = False, group: bool = False) -> None:
+    def __init__(self, home: Path, directory: str = "", *, takeover: bool = False, group: bool = False, nodes: int = 1) -> None:
         """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group."""
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
         self.directory = directory
-        self.cluster = Cluster(home, env=CREDENTIALS)
+        self.cluster = Cluster(home, nodes, env=CREDENTIALS)
         self._numbers = itertools.count(1)
         self.held = contextlib.ExitStack()  # what ends before the mounts
         self._servers = contextlib.ExitStack()  # and after them
@@ -89,7 +89,8 @@ class Stage:
     def volume(self) -> Volume:
         """The top through the Python API."""
         patch = self.held.enter_context(pytest.MonkeyPatch.context())
-        for name, value in CREDENTIALS.items():  # for imported objects
+        tls = self.cluster.plan.client_env if self.cluster.founded else {}
+        for name, value in {**CREDENTIALS, **tls}.items():  # the credentials are for imported objects
             patch.setenv(name, value)
         return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}"))
 

@@ -1,11 +1,12 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
-`make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway
-and of the pyfuse3 driver.
+`make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway,
+of the pyfuse3 driver and of snapshots.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ from _pytest.mark import ParameterSet
 
 from tests.cluster import keelfs
 from tests.kernel_caches import sync_file_system
-from tests.pairs.events import EVENTS, Event, killed_server, killed_worker, new_keys
+from tests.pairs.events import EVENTS, Event, failover, killed_server, killed_worker, new_keys, start_mirror
 from tests.pairs.features import (
     FEATURES,
     NO_PAIRS,
@@ -24,12 +25,14 @@ from tests.pairs.features import (
     access_list_through_pyfuse3,
     s3_gateway,
     seen,
+    seen_in_snapshots,
     small_attributes,
+    snapshots,
 )
 from tests.pairs.place import Place, Stage
 from tests.waiting import wait_for
 
-_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3})
+_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots})
 
 
 def pairs() -> Iterator[ParameterSet]:
@@ -160,3 +163,40 @@ def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: 
         for event in (killed_worker, *events):
             happen(shared, event, in_use)
         wait_for(lambda: [one["cache_group_members"] for one in shared.cluster.status()["sessions"]].count(2) == 2, "the group")
+
+
+@pytest.mark.soak
+def test_snapshots_outlast_failovers(home: Path) -> None:
+    with Stage(home, nodes=3) as replicated:
+        replicated.start()
+        place = replicated.place("failover")
+        in_use = [(place, snapshots(place))]
+        for _ in range(2):
+            happen(replicated, failover, in_use)
+
+
+@pytest.mark.soak
+def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
+    with Stage(home) as source:
+        source.start()
+        place = source.place("promotion")
+        snapshots(place)
+        sync_file_system(*source.tops)
+        wanted = seen_in_snapshots(source.tops[1])
+        assert len(wanted) == 2
+        mirror = start_mirror(source, "promoted")
+        keelfs("mirror", "promote", mirror.address, "--yes")
+        file = source.cluster.mount("writer", url=mirror.url) / place.name / "file"
+
+        def overwritten() -> bool:
+            with contextlib.suppress(OSError):
+                return file.write_bytes(bytes(30_000)) > 0
+            return False
+
+        wait_for(overwritten, "the promoted mirror to take changes")
+        source.cluster.unmount("writer")
+        source.run("compact", mirror.url)
+        source.run("gc", mirror.url, "--delete", "--older-than", "0s")
+        assert seen_in_snapshots(source.cluster.mount("reader", url=mirror.url)) == wanted
+        source.cluster.unmount("reader")
+        source.run("fsck", mirror.url)
