@@ -33,6 +33,7 @@ from keelfs.base.log import configure_logs
 from keelfs.client.volume_url import parse_address
 from keelfs.core import entry as ops
 from keelfs.core.snapshots import namespace
+from keelfs.metaserver.serving import listing_pages
 from keelfs.protos import meta_pb2 as pb
 
 HERE: Final = Path(__file__).resolve().parents[1]
@@ -43,6 +44,8 @@ DEPTH: Final = 8
 WIDTHS: Final = (1, 64)
 DELAY_MAX_S: Final = 0.050
 _FEW_FILES: Final = 10
+#: The server would answer larger pages from its cache.
+_PAGE: Final = listing_pages.ENTRIES_MIN - 1
 _SLICE_BYTES: Final = 1 << 20
 _SWEPT: Final = "removed trees and expired trash were deleted"  # metaserver/background/sweeper.py
 _SWEEP_MAX_S: Final = 600.0
@@ -211,13 +214,17 @@ def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
         oldest = ino_of(node.session.do("lookup", parent=oldest, name=name))
 
     def asks(directory: int) -> dict[str, list[Ask]]:
-        listing = {"ino": directory, "limit": options.batch, "attrs": True}
-        names = [one.name for one in node.session.do("readdir", **listing).entries]
-        lookups: list[Ask] = [("lookup", {"parent": directory, "name": name}) for name in names]
+        pages: list[Ask] = []
+        entries: list[pb.DirEntry] = []
+        while len(entries) < options.batch:
+            after = entries[-1].cookie if entries else 0
+            pages.append(("readdir", {"ino": directory, "after": after, "limit": _PAGE, "attrs": True}))
+            if not (page := node.send(pages[-1:])[0].entries):
+                raise BenchError(f"the listing has {len(entries)} of {options.batch} files")
+            entries += page
+        lookups: list[Ask] = [("lookup", {"parent": directory, "name": one.name}) for one in entries]
         opens: list[Ask] = [("open", {"ino": ino_of(one), "want_slices": True}) for one in node.send(lookups)]
-        if len(names) != options.batch:
-            raise BenchError(f"the listing has {len(names)} of {options.batch} files; use a smaller --batch")
-        return {"lookup": lookups, f"readdir of {len(names)}": [("readdir", listing)] * 4, "open with slices": opens}
+        return {"lookup": lookups, f"readdir of {_PAGE} with attributes": pages, "open with slices": opens}
 
     def once(its: list[Ask]) -> float:
         node.create(passing := node.names(1))  # the server drops its recent reads at a checkpoint
