@@ -28,6 +28,7 @@ from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -98,7 +99,8 @@ async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
 
 
 async def top_of_grant(config: Config) -> VolumeUrl:
-    """The directory of the grant that covers the URL, which need not exist. Raises ClientError.
+    """The directory of the grant that covers the URL, which need not exist; or the snapshot that it names with `@`.
+    Raises ClientError.
 
     It tries the URL, and then each directory above it until one exists. It cannot start at the top: the servers choose the
     grant by the directory, and log each attempt outside a grant as a refusal."""
@@ -114,6 +116,9 @@ async def top_of_grant(config: Config) -> VolumeUrl:
             url, missing = replace(url, subdir=url.subdir.rpartition(b"/")[0]), error
         else:
             await meta.close()
+            before, at, after = url.subdir.rpartition(b"@")
+            if at and not is_live(meta.root):  # no path from the top may lead there: the snapshot's directory may be gone
+                return replace(url, subdir=before + at + after.partition(b"/")[0])
             return replace(url, subdir=meta.terms.path)
 
 

@@ -2,6 +2,7 @@
 
 Paths follow path_resolution(7), with the volume's URL as the root. A `..` or a symbolic link that leaves the root is EXDEV, as
 with RESOLVE_BENEATH in openat2(2): through a mount it would lead to a file of another file system. The server checks changes.
+As in URLs, `DIRECTORY@NAME` is a snapshot unless that name exists.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, lacks_xattrs, mode_of
 from keelfs.client.files.namespace import cred_of
+from keelfs.core.snapshots.namespace import spelled_out
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -91,7 +93,9 @@ class Paths:
             if creates and slash and not names and name not in DOTS:
                 raise FsError(errno.EISDIR)
             attr = above[-1] if name in DOTS else await result_of(files.names.lookup(parent.ino, name, self.caller))
-            if attr is not None and stat.S_ISLNK(mode_of(attr)) and (names or follow):
+            if attr is None and b"@" in name and await self._is_snapshot(parent, spelled := spelled_out(name)):
+                names += reversed(spelled)
+            elif attr is not None and stat.S_ISLNK(mode_of(attr)) and (names or follow):
                 links += 1
                 if links > _LINKS_MAX:
                     raise FsError(errno.ELOOP)
@@ -107,6 +111,20 @@ class Paths:
             elif name not in DOTS:
                 above.append(Place(parent, name, attr, True, way).existing())
                 way.append(name)
+
+    async def _is_snapshot(self, parent: Attr, names: tuple[bytes, ...]) -> bool:
+        """Whether the names for which `DIRECTORY@NAME` stands exist."""
+        for name in names:
+            try:
+                found = await result_of(self.files.names.lookup(parent.ino, name, self.caller))
+            except FsError as error:
+                if error.errno != errno.EACCES:
+                    raise
+                return False  # a file `a@b` can be created beside a private directory `a`
+            if found is None or not is_directory(found):
+                return False
+            parent = found
+        return bool(names)
 
     async def find(self, path: AnyPath, *, follow: bool = True) -> Attr:
         """The attributes of what exists at a path."""

@@ -3,6 +3,7 @@
 Rules
  - All addresses are metadata nodes of one cluster. The default port is 7420. IPv6 addresses are in brackets.
  - The subdirectory is a path of bytes below the volume's root. Special characters are %-escaped, as in any URL.
+ - `volume@NAME` is short for `volume/.snapshots/NAME`. So is `directory@NAME`, unless that name exists; the server decides.
  - A URL never contains credentials, because URLs appear in process lists and logs.
  - `str()` returns the canonical form; parsing it gives an equal value.
 """
@@ -66,6 +67,10 @@ class VolumeUrl:
         if "@" in authority:
             raise _wrong(_redacted(text), "a URL must not contain credentials; they are read from the environment")
         volume, _, subdir = path.partition("/")
+        volume, at, snapshot = volume.partition("@")
+        if at and not snapshot:
+            raise _wrong(text, "no snapshot's name follows the '@'")
+        subdir = f".snapshots/{snapshot}/{subdir}" if at else subdir
         if not volume:
             raise _wrong(text, "it names no volume")
         if not _VOLUME.fullmatch(volume):

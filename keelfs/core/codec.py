@@ -501,6 +501,11 @@ def encode_session(session: Session) -> bytes:
     return head + session.secret + client
 
 
+def root_of_session(value: bytes) -> tuple[int, int]:
+    """The volume and the root, quickly. Zeros if the record is damaged."""
+    return _SESSION.unpack_from(value)[1:3] if len(value) >= _SESSION.size else (0, 0)
+
+
 def decode_session(number: int, value: bytes, acked_seq: int) -> Session:
     (volume, root, opened_index), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
     client, _, identity = names.partition(b"\xff")

@@ -98,7 +98,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         """The host stays in the path. So a library can put `keel://` back, and one instance serves all clusters."""
         if isinstance(path, list):
             return list(map(cls._strip_protocol, path))
-        path = stringify_path(path).removeprefix(SCHEME)
+        path = re.sub(r"^([^/]+/[^/@]+)@(?=[^/])", r"\1/.snapshots/", stringify_path(path).removeprefix(SCHEME))
         return path and posixpath.normpath(path)
 
     def disconnect(self) -> None:

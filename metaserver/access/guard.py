@@ -278,6 +278,8 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
     """A session can always release its locks."""
     if m.type != F_UNLCK:
         guard.require(m.ino, READ, WRITE)
+    elif not guard.txn.may_be_live(m.ino):
+        return
     elif m.kind not in (LOCK_RECORD, LOCK_FLOCK) or guard.txn.get(keys.locked_by(guard.session, m.ino, m.kind)) is None:
         guard.require(m.ino)
 

@@ -14,6 +14,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Grant, Role, components
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
+from keelfs.core.snapshots.namespace import WithSnapshots, root_of, spelled_out
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
@@ -23,7 +24,7 @@ from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
 from keelfs.metaserver.replica.read_barrier import Barrier
-from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.serving import open_claims, recorded_paths
 from keelfs.metaserver.session import session_limits
 from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.endings import Ending
@@ -41,6 +42,7 @@ SPARE_STREAMS: Final = 64
 ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in the rush after a failover, the attaches of so long share one round of messages between the nodes
+_SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
 _DECODES: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.decodes`
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
@@ -58,7 +60,7 @@ class Attachment(NamedTuple):
 class Attachments:
     """For one leadership. `barrier`: None on a single node. `forwarded_sessions`: at a mirror only."""
 
-    txn: ReadTxn
+    txn: WithSnapshots
     permits: Permits
     sessions: Sessions
     budgets: Budgets
@@ -98,6 +100,8 @@ class Attachments:
     async def _admit(self, attach: meta_pb2.Attach, caller: Caller) -> Attachment:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self.permits.policy
+        if b"@" in attach.subdir:
+            attach.subdir = await self._path_meant(attach, caller)
         grant = policy.mount_grant(caller, attach.volume, attach.subdir)
         if refusal := self.stalls.refusal(caller, attach.session, is_open=bool(attach.session) and not attach.wakes):
             raise AttachRefused(refusal)
@@ -118,6 +122,32 @@ class Attachments:
         finally:
             for one in budget.levels:
                 one.attaching -= 1
+
+    async def _path_meant(self, attach: meta_pb2.Attach, caller: Caller) -> bytes:
+        """The path with `DIRECTORY@NAME` spelled out, if the caller finds no such name but such a snapshot."""
+        names = components(attach.subdir)
+        for at in [at for at, name in enumerate(names) if spelled_out(name)][:_SPELLINGS_MAX]:
+            spelled = [*names[:at], *spelled_out(names[at])]
+            if not await self._finds(attach, caller, names[: at + 1]) and await self._finds(attach, caller, spelled):
+                return b"/".join([*spelled, *names[at + 1 :]])
+        return attach.subdir
+
+    async def _finds(self, attach: meta_pb2.Attach, caller: Caller, names: list[bytes]) -> bool:
+        """Whether something is at this path, inside the caller's grants."""
+        path = b"/".join(names)
+        try:
+            grant = self.permits.policy.mount_grant(caller, attach.volume, path)
+            budget, volume = self.budgets.of(caller), self._volume(attach.volume)
+            await budget.share.turn(budget.owner)
+            budget.share.charge(ATTACH_S)
+            if not attach.session and not attach.diagnostic:
+                await self.admission.reach(volume, path)
+            await self._root(volume, path, self.permits.subtree(grant, self._directory(volume, grant.path)), caller)
+        except Denied:
+            return False
+        except AttachRefused as refused:
+            return refused.ending.reason == "not-a-directory"
+        return True
 
     async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
         volume = self._volume(attach.volume)
@@ -141,7 +171,7 @@ class Attachments:
                 await self.sessions.wake(attach.session, attach.secret, permit, limits)
             session = await self._resume(attach, permit)
         else:
-            root = self._directory(volume, attach.subdir, subtree)
+            root = await self._root(volume, attach.subdir, subtree, caller)
             limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
             session = await self.sessions.open(
                 volume.id,
@@ -184,12 +214,23 @@ class Attachments:
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
         return volume
 
-    def _directory(self, volume: Volume, path: bytes, subtree: Subtree | None = None) -> Inode:
-        """The directory at a path. From the top of `subtree` on, the grant's users need search permission."""
+    async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: Caller) -> Inode:
+        """The directory that a session mounts."""
+        try:
+            return self._directory(volume, path, subtree)
+        except AttachRefused:
+            found = await recorded_paths.find(self.txn, subtree, path, self.budgets.of(caller).share)
+            if found is None:
+                raise
+        return self._directory(volume, path, subtree, root_of(found[0]), found[1])
+
+    def _directory(self, volume: Volume, path: bytes, subtree: Subtree | None = None, start: int = 0, skip: int = 0) -> Inode:
+        """The directory at a path. From the top of `subtree` on, the grant's users need search permission. `start`: where the
+        first `skip` names lead."""
         shown = path.decode("utf-8", "backslashreplace")
         try:
-            inode = reads.getattr(self.txn, volume.root)
-            for name in components(path):
+            inode = reads.getattr(self.txn, start or volume.root)
+            for name in components(path)[skip:]:
                 if subtree is not None and inode.is_dir and subtree.contains(inode) and not subtree.may_enter(inode.ino):
                     raise Denied(f"the grant's users may not search a directory above {shown!r}; check its mode and owner")
                 inode = reads.lookup(self.txn, inode.ino, name)

@@ -34,6 +34,8 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
         entry = directory.find(txn, parent, name) if name == NAME else None
         if entry is not None and entry.ino == list_of(parent) and is_read_only(entry.ino):
             raise refusal() if isinstance(op, Unlink | RmDir | Rename) else FsError(errno.EEXIST, "the directory has snapshots")
+    if isinstance(op, SetLock) and op.type == F_UNLCK and not txn.may_be_live(op.ino):
+        return Result()  # close(2) must not fail after the snapshot was deleted
     if not is_read_only(ino := getattr(op, "ino", 0)):
         return None
     if isinstance(op, Clone):
@@ -41,7 +43,7 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
             raise FsError(errno.EINVAL, ".snapshots cannot be cloned; clone one of the snapshots in it")
         return None
     if isinstance(op, SetLock) and op.type != F_WRLCK:  # no write lock can be in the way, so nothing has to be recorded
-        return Result(inode=None if op.type == F_UNLCK else footprint.find(txn, ino))
+        return Result(inode=footprint.find(txn, ino))
     if isinstance(op, CopyRange):  # programs fall back to read(2) and write(2) after this error
         raise FsError(errno.EOPNOTSUPP, "the source is in a snapshot")
     raise FsError(errno.EXDEV, "the file is in a snapshot") if isinstance(op, Link) else refusal()

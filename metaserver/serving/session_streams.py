@@ -16,6 +16,7 @@ import contextlib
 import errno
 import itertools
 from collections.abc import Mapping, MutableSequence, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -28,6 +29,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
@@ -450,7 +452,8 @@ class SessionStreams:
         session.permit = permit
         session.reports.is_new |= not resumed
         attached = stream.frame.attached
-        attached.grant_json = grants.encode(permit.grant)
+        in_snapshot = not self._attachments.txn.may_be_live(session.root)
+        attached.grant_json = grants.encode(replace(permit.grant, mode=grants.Mode.READ_ONLY) if in_snapshot else permit.grant)
         attached.certificate_expires_s = session.certificate.expires_s if session.certificate is not None else 0
         attached.session = session.id
         attached.secret = session.secret

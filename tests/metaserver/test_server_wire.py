@@ -66,6 +66,12 @@ OPS = {
     "note_reads": (ops.NoteReads, {"inodes": st.lists(U64, max_size=5).map(tuple), "atime_ns": I64}),
     "set_flags": (ops.SetFlags, {"ino": U64, "flags": U32, "cred": CRED}),
     "clone": (ops.Clone, {"ino": U64, "parent": U64, "name": NAME, "cred": CRED}),
+    "create_snapshot": (ops.CreateSnapshot, {"ino": U64, "name": NAME, "cred": CRED, "path": NAME, "scope": U32}),
+    "delete_snapshot": (ops.DeleteSnapshot, {"volume": U32, "number": U64, "cred": CRED}),
+    "hold_snapshot": (
+        ops.HoldSnapshot,
+        {"volume": U32, "number": U64, "hold": st.text(max_size=9), "release": st.booleans(), "cred": CRED},
+    ),
 }
 PLACES = st.lists(st.tuples(U32, U32), max_size=5).map(tuple)
 COMPACT = st.builds(ops.CompactChunk, U64, U32, U64, PLACES, st.binary(max_size=32))

@@ -128,6 +128,7 @@ def _options(grant: Grant) -> dict[str, object]:
         (grant.squash, "--as", f"{users}:{groups}"),
         (users and not grant.squash, "--users", f"{users} --groups {groups}"),
         (grant.quotas, "--quotas", ""),
+        (grant.snapshots, "--snapshots", ""),
         (grant.sessions, "--sessions", grant.sessions),
         (grant.networks, "--from", " --from ".join(grant.networks)),
         (grant.expires_s, "--expires", time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(grant.expires_s))),
@@ -187,6 +188,7 @@ def _row(grant: Grant) -> tuple[str, ...]:
     terms = (
         (users, f"as {users}:{groups}" if grant.squash else f"users {users}; groups {groups}"),
         (grant.quotas, "sets quotas"),
+        (grant.snapshots, "changes snapshots"),
         (grant.sessions, counted(grant.sessions, "session", "sessions")),
         (grant.networks, f"from {','.join(grant.networks)}"),
         (grant.expires_s, f"expired {end}" if grant.has_expired(time.time()) else f"until {end}"),

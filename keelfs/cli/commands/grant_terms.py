@@ -32,6 +32,7 @@ class Terms:
         list[str] | None,
         typer.Option("--from", metavar="CIDR", help="Allowed source addresses. May be repeated. Default: any."),
     ] = None
+    snapshots: Annotated[bool, typer.Option("--snapshots", help="May create, delete and hold snapshots.")] = False
 
     def applied_to(self, grant: Grant) -> Grant:
         """The grant with these terms, validated. Raises ClientError."""
@@ -42,7 +43,9 @@ class Terms:
             users, _, groups = self.act_as.partition(":")
             if not (users and groups):
                 raise ClientError("--as needs a user and a group, such as 1000:1000", exit_code=ExitCode.USAGE)
-        grant = replace(grant, users=_numbers(users), groups=_numbers(groups), squash=bool(self.act_as))
+        grant = replace(
+            grant, users=_numbers(users), groups=_numbers(groups), squash=bool(self.act_as), snapshots=self.snapshots
+        )
         try:
             return grants.decode(grants.encode(replace(grant, mode=self.mode, networks=tuple(self.networks or ()))))
         except FsError as error:

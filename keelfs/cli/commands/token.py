@@ -101,6 +101,7 @@ def show(
             ("issuer", token.issuer),
             ("directory", f"{limit.volume}/{os.fsdecode(limit.path)}".rstrip("/")),
             ("mode", limit.mode),
+            *([("snapshots", "may create, delete and hold")] if limit.snapshots else []),
             *((what, ",".join(map(str, items))) for what, items in lists.items() if items),
             ("expired" if found["expired"] else "expires", second_text(token.expires_s)),
         ]
@@ -113,6 +114,7 @@ def describe(token: tokens.Token, now_s: float) -> dict[str, Any]:
         "identity": token.identity,
         "issuer": token.issuer,
         **{name: getattr(token.limit, name) for name in ("volume", "path", "mode", "users", "groups", "squash", "networks")},
+        "snapshots": token.limit.snapshots,
         "expires_s": token.expires_s,
         "expired": token.expires_s <= now_s,
     }

@@ -313,6 +313,9 @@ def destroy_volume(
 ) -> None:
     """Delete a volume and its objects. This cannot be undone."""
     name = VolumeUrl.parse(url).volume
+    if VolumeUrl.parse(url).subdir:  # in ZFS, `destroy VOLUME@NAME` deletes a snapshot
+        why = f"{url} is only a part of volume {name}; use `keelfs snapshot delete` or `keelfs file remove`, or name the volume"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     with asked(url, admin_at) as client:
         volume = client.volume(name)
         if not yes:

@@ -16,6 +16,7 @@ from typing import Final
 
 from keelfs.client.cache.directory import Directory
 from keelfs.client.operations import DirItem
+from keelfs.core.snapshots import namespace
 
 Place = tuple[int, int, bytes, bool]  # inode, parent, name, whether it is a directory
 
@@ -117,6 +118,10 @@ class DirCache:
         for window in self._windows.get(parent, ()):
             window.doubt_name(name)
 
+    def inodes(self) -> set[int]:
+        """All directories of which something is cached."""
+        return {*self._dirs, *self._windows}
+
     def names(self) -> list[tuple[int, list[bytes]]]:
         """All cached names, by directory."""
         return [(found.ino, list(found.names)) for found in self._dirs.values() if found.names]
@@ -125,6 +130,8 @@ class DirCache:
         """Former names, and then the cached ones. The cache may change during the iteration."""
         yield from (*self._kept, *self._removed)
         for found in list(self._dirs.values()):
+            if namespace.is_list(found.ino):  # no directory has it among its names
+                yield found.ino, namespace.split(found.ino)[1], namespace.NAME, True
             yield from (_place(found.ino, item) for item in list(found.names.values()))
 
     def clear(self, open_files: Container[int] = ()) -> None:

@@ -1,9 +1,9 @@
 """Access times, reported to the metadata service in the background and in batches. Reads never wait for that.
 
 Under `relatime` a read counts when the access time is not later than the last change, or is a day old, as in Linux. Under
-`strictatime` the first read of every open counts. Reads do not count under `noatime`, on a read-only mount, and for files with
-the noatime flag (chattr +A). Programs on this mount see the new time at once, because the cached attributes are updated. Other
-mounts see it when they ask again.
+`strictatime` the first read of every open counts. Reads do not count under `noatime`, on a read-only mount, in snapshots, and
+for files with the noatime flag (chattr +A). Programs on this mount see the new time at once, because the cached attributes are
+updated. Other mounts see it when they ask again.
 
 Reads from the kernel's page cache are invisible here. So the first READ after an open counts, or the open itself when the
 kernel has kept its pages. A program that opens such a file without reading it changes the access time, too.
@@ -18,6 +18,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import NS, Attr, inode_flags_of, times_of, with_atime
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import NOATIME_FL
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
 RELATIME: Final = "relatime"
@@ -44,7 +45,7 @@ class AccessTimes:
 
     def due(self, attr: Attr) -> bool:
         """Whether a read of an inode with these attributes counts."""
-        if inode_flags_of(attr) & NOATIME_FL:
+        if inode_flags_of(attr) & NOATIME_FL or not is_live(attr.ino):
             return False
         if self._strict:
             return True

@@ -18,6 +18,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, with_ctime
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import FATTR_CTIME, FATTR_GID, FATTR_KILL_SUIDGID, FATTR_MODE, FATTR_UID, FIXED_FL
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
 DELAY_S: Final = 0.01
@@ -101,6 +102,7 @@ def _is_idle(change: pb.SetAttr, attr: Attr) -> bool:
     if (
         change.valid & ~(FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_KILL_SUIDGID)
         or change.cred.enforce
+        or not is_live(change.ino)
         or not lacks_xattrs(attr)
         or inode_flags_of(attr) & FIXED_FL
     ):

@@ -26,6 +26,7 @@ from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.repeated_lookups import RepeatedLookups
 from keelfs.client.operations import KernelCache
+from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
 
@@ -172,6 +173,8 @@ class MetadataCache:
         what = notification.WhichOneof("what")
         if what == "inval_inode":
             self._changed(notification.inval_inode.ino, notification.inval_inode.data)
+            if notification.inval_inode.whole_snapshot:
+                self._snapshot_deleted(notification.inval_inode.ino >> INO_BITS)
         elif what == "lock_granted" and self.on_lock_granted is not None:
             self.on_lock_granted(notification.lock_granted.seq)
         elif what == "limits_changed":
@@ -220,6 +223,17 @@ class MetadataCache:
             self.pages.drop(ino)
         if self.kernel is not None:
             self.kernel.invalidate_inode(ino, data=data)
+
+    def _snapshot_deleted(self, slot: int) -> None:
+        """A later snapshot may get the same inode numbers. The kernel has lost the name of the root, and lets the rest expire.
+        Cached contents are checked by their version."""
+        for ino in [ino for ino in self.files if ino >> INO_BITS == slot]:
+            self._changed(ino, True)
+        for ino in [ino for ino in self.attrs.inodes() if ino >> INO_BITS == slot]:
+            self.attrs.drop(ino)
+        for ino in [ino for ino in self.dirs.inodes() if ino >> INO_BITS == slot]:
+            self.dirs.forget(ino)
+        self.xattrs.clear()
 
     def forget_all(self) -> None:
         """Notifications may have been missed: clear the caches, except `pages`: the next open compares the versions."""

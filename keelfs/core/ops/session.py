@@ -3,6 +3,8 @@
 A session that expires becomes dormant instead: it loses its locks, and nothing that it sends is applied. It keeps its results,
 and its inode and slice numbers, so `keelfs gc` spares its objects. If its client comes back, it wakes the session and sends its
 unanswered changes again, which still take effect exactly once.
+
+A session's root may be in a snapshot.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ from keelfs.core.entry import CloseSession, OpenSession, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import CLOSING, Session
 from keelfs.core.session_closing import close, forget
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
@@ -31,12 +35,15 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     load_volume(txn, op.volume)
     if op.wakes:
         return _wake(txn, op.wakes)
-    root = load(txn, op.root)
+    shown = WithSnapshots(txn)
+    root = load(shown, op.root)
     if root.volume != op.volume:
         raise FsError(errno.ENOENT, f"inode {op.root} is not of volume {op.volume}")
     if not root.is_dir or not root.nlink:
         raise FsError(errno.ENOTDIR, f"inode {op.root} is not a directory")
     number = inode_creation.counter(txn, keys.NEXT_SESSION)
+    if (view := shown.view_of(root.ino)) is not None and not view.snapshot.was_mounted:
+        catalog.store(txn, view.snapshot._replace(was_mounted=True))
     session = Session(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity)
     txn.put(keys.NEXT_SESSION, codec.encode_counter(number + 1))
     txn.put(keys.session(number), codec.encode_session(session))

@@ -60,10 +60,12 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
 
 
 def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
-    """ENOENT, EPERM; EBUSY while it has a hold."""
+    """ENOENT, EPERM; EBUSY while it has a hold, or an open session has its root in it."""
     one, inode = _find(txn, ctx, op)
     if one.holds:
         raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(one.holds)}; release them first")
+    if one.was_mounted and (session := _mounted_by(txn, one)):
+        raise FsError(errno.EBUSY, f"the snapshot is mounted by session {session}; unmount it first")
     catalog.delete(txn, one, ctx.version)
     return Result(inode=inode, first=one.number, arrivals=namespace.entries_of(txn, one, inode))
 
@@ -91,6 +93,18 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
     inode = None if value is None else codec.decode_inode(one.directory, value)
     _require_owner(inode or load_for(SnapshotView(txn, one), ctx, one.directory), op.cred)
     return one, inode
+
+
+def _mounted_by(txn: ReadTxn, one: Snapshot) -> int:
+    """An open session with its root in the snapshot, or 0. That of a crashed mount stops counting when it expires."""
+    roots = range(namespace.number_in(one.slot, 0), namespace.number_in(one.slot + 1, 0))
+    for key, value in txn.scan(keys.SESSION):
+        volume, root = codec.root_of_session(value)
+        if root in roots and volume == one.volume:
+            acked = txn.get(keys.session_acked(keys.number_at(key)))
+            if acked is not None and not codec.decode_acked(acked).dormant:
+                return keys.number_at(key)
+    return 0
 
 
 def _require_owner(inode: Inode, cred: Cred) -> None:

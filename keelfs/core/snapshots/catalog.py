@@ -59,6 +59,7 @@ class Snapshot(NamedTuple):
     period: str = ""
     holds: tuple[str, ...] = ()
     payers: tuple[int, ...] = ()
+    was_mounted: bool = False  # a session has had its root in it
 
     @property
     def version(self) -> int:

@@ -62,6 +62,12 @@ def split(ino: int) -> tuple[int, int]:
     return divmod(ino, 1 << INO_BITS)
 
 
+def spelled_out(name: bytes) -> tuple[bytes, ...]:
+    """The three names for which `DIRECTORY@NAME` stands in a URL. Empty for a name of another form."""
+    directory, _, snapshot = name.rpartition(b"@")
+    return () if {directory, snapshot} & {b"", b".", b".."} else (directory, NAME, snapshot)
+
+
 def has_list(txn: ReadTxn, directory: Inode | None) -> bool:
     """Whether a live directory has a `.snapshots`."""
     if directory is None or not directory.nlink:
@@ -112,9 +118,13 @@ class WithSnapshots:
         kind, upper = prefix[:1], prefix[1:3]
         return ((_renumbered(key, upper), self._shown(view, number, kind, value)) for key, value in pairs)
 
+    def may_be_live(self, ino: int) -> bool:
+        """Like `is_live`, and also right after so many restores that live numbers are as high as those of snapshots."""
+        return is_live(ino) or self._get(keys.inode(ino)) is not None
+
     def is_read_only(self, ino: int) -> bool:
-        """Whether this is a `.snapshots`, or an inode below one. After many restores, live numbers are as high as these."""
-        return not is_live(ino) and self._get(keys.inode(ino)) is None and self.get(keys.inode(ino)) is not None
+        """Whether this is a `.snapshots` that exists, or an inode below one."""
+        return not self.may_be_live(ino) and self.get(keys.inode(ino)) is not None
 
     # --- inside a snapshot ----------------------------------------------------------------------------------------------
 

@@ -1,0 +1,40 @@
+"""Finds the snapshot that a client means by `DIRECTORY/.snapshots/NAME` when the directory is gone, or is another one now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from keelfs.core import keys
+from keelfs.core.access.grant import components
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots.catalog import Scope, Snapshot
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.session.turns import Share
+
+_PAGE: Final = 256
+
+
+async def find(txn: ReadTxn, subtree: Subtree, path: bytes, share: Share) -> tuple[Snapshot, int] | None:
+    """The newest snapshot inside `subtree` whose record fits the beginning of a path, and how many names that are."""
+    names = components(path)
+    if namespace.NAME not in names[:-1]:
+        return None
+    at = names.index(namespace.NAME)
+    async for number in share.paced(_numbers(txn, subtree.volume)):
+        one = catalog.by_number(txn, subtree.volume, number)
+        if one is None or one.scope is not Scope.USER or one.name != names[at + 1] or not one.path:
+            continue
+        if components(one.path) == names[:at] and subtree.shows(one):
+            return one, at + 2
+    return None
+
+
+def _numbers(txn: ReadTxn, volume: int) -> Iterator[int]:
+    """The newest first. The state may change between two of them."""
+    last = keys.U64_MAX - 1
+    while page := list(islice(catalog.numbers(txn, volume, last=last), _PAGE)):
+        yield from page
+        last = page[-1] - 1

@@ -1,0 +1,169 @@
+"""Sessions read snapshots within their grants, and cannot change them."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from keelfs.core import entry as ops
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.catalog import Scope
+from keelfs.core.snapshots.namespace import NAME, list_of, number_in
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from tests.access.granted import Site, secured
+from tests.access.samples import ROOT, SECRET, Sample, mkdir, requests_about, sample
+from tests.metaserver.stream_peer import Peer, ino_of
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+USER: dict[str, Any] = {"users": (1000,), "groups": (100,), "squash": True}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
+    async with secured(tmp_path_factory.mktemp("site")) as running:
+        await running.admin.make_volume()
+        yield running
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def admin(site: Site) -> Peer:
+    return await site.admin.peer()
+
+
+async def snap(peer: Peer, ino: int, name: bytes = b"v1", path: bytes = b"") -> int:
+    made = await peer.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=name, path=path))
+    assert not made.errno, made
+    return made.first
+
+
+def old(number: int, there: Sample) -> Sample:
+    return Sample(*[number_in(catalog.slot_of(number), ino) for ino in there])
+
+
+async def send(peer: Peer, message: Any) -> pb.Response:
+    (kind,) = [one.name for one in pb.Request.DESCRIPTOR.fields if one.message_type == message.DESCRIPTOR]
+    peer.seq += 1
+    return (await peer.ask([pb.Request(seq=peer.seq, **{kind: message})]))[0]
+
+
+async def delete(peer: Peer, number: int) -> int:
+    return (await send(peer, pb.DeleteSnapshot(number=number))).errno
+
+
+async def stat(peer: Peer, ino: int) -> int:
+    return (await send(peer, pb.GetAttr(ino=ino))).errno
+
+
+async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin: Peer) -> None:
+    live = await sample(admin, b"frozen")
+    ino_of(await send(admin, pb.Link(ino=live.file, parent=admin.root, name=b"outside")))
+    then = old(await snap(admin, live.top), live)
+    ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
+    assert (await send(admin, pb.Open(ino=then.file, want_slices=True))).inline_data[0].data == SECRET
+    index, asked = site.server.store.index_applied, requests_about(then, live, 1)
+    _, clone, _ = [asked.pop(what) for what in ("clone a file from there", "clone a tree from there", "repack")]
+    errors = {what: (await send(admin, message)).errno for what, message in asked.items()}
+    assert site.server.store.index_applied == index
+    changes = list(asked)[list(asked).index("lock") :]
+    assert {what: errors[what] for what in changes if errors[what] != errno.EROFS} == {
+        "unlock": 0,
+        "link from there": errno.EXDEV,
+        "copy_file_range from there": errno.EOPNOTSUPP,
+        "check a copy": errno.ESTALE,
+    }
+    assert not any(errors[what] for what in ("statfs", "list", "look up ..", "read a link", "get a tree's size", "test a lock"))
+    assert errno.EIO not in errors.values()
+    assert not (await send(admin, pb.SetLock(ino=then.file, last=9))).errno
+    assert (await send(admin, pb.Access(ino=then.file, mask=os.W_OK))).errno == errno.EROFS
+    assert (await send(admin, pb.MkDir(parent=live.top, name=NAME))).errno == errno.EEXIST
+    assert (await send(admin, pb.RmDir(parent=live.top, name=NAME))).errno == errno.EROFS
+    assert (await send(admin, pb.Clone(ino=list_of(live.top), parent=live.dir, name=b"x", cred=ROOT))).errno == errno.EINVAL
+    copy = ino_of(await admin.lookup(b"file", ino_of(await send(admin, clone))))
+    assert (await send(admin, pb.ReadSlices(ino=copy, chunks=1))).inline_data[0].data == SECRET
+
+
+async def test_guessed_numbers_show_a_tenant_nothing(site: Site, admin: Peer) -> None:
+    own, other = await sample(admin, b"own"), await sample(admin, b"other")
+    ino_of(await send(admin, pb.Link(ino=other.file, parent=other.dir, name=b"second")))
+    moved = await sample(admin, b"moved", own.top)
+    mine, above, theirs = [await snap(admin, ino) for ino in (own.top, admin.root, other.top)]
+    taken = await snap(admin, moved.top, path=b"/own/moved")
+    ino_of(await send(admin, pb.Rename(parent=own.top, name=b"moved", parent2=other.top, name2=b"moved")))
+    writes = site.server.leader_state.writes
+    task = (await writes.call(ops.CreateSnapshot(own.top, b"task", ops.ROOT, scope=Scope.TASK))).first
+    backup = (await writes.call(ops.CreateSnapshot(admin.root, b"backup", ops.ROOT, scope=Scope.BACKUP))).first
+    ino_of(await send(admin, pb.Link(ino=other.file, parent=own.top, name=b"shared later")))
+    eve = await site.mounted("eve", path=b"own", snapshots=True)
+    assert not any([await stat(eve, ino) for ino in (*old(mine, own), *old(mine, moved), list_of(own.top))])
+    hidden = [old(number, other) for number in (mine, above, theirs, backup)]
+    hidden += [old(above, own), old(task, own), old(backup, own), old(taken, moved), Sample(*map(list_of, other))]
+    for there in hidden:
+        for what, message in requests_about(there, own, 1).items():
+            assert (await send(eve, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
+    assert [await delete(eve, number) for number in (above, theirs, taken, task, backup, mine)] == [errno.ENOENT] * 5 + [0]
+
+
+async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: Site, admin: Peer) -> None:
+    top = await mkdir(admin, b"rights")
+    number = await snap(admin, top)
+    for name, terms in (("plain", {}), ("user", USER | {"snapshots": True})):
+        peer = await site.mounted(name, path=b"rights", **terms)
+        changes = pb.CreateSnapshot(ino=top, name=b"x"), pb.HoldSnapshot(number=number, hold="x")
+        assert {await delete(peer, number), *[(await send(peer, one)).errno for one in changes]} == {errno.EPERM}
+    assert not await delete(peer, await snap(peer, await mkdir(peer, b"mine")))
+
+
+async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, admin: Peer) -> None:
+    top = await mkdir(admin, b"home")
+    data = await mkdir(admin, b"data", top)
+    inner = await mkdir(admin, b"inner", data)
+    number = await snap(admin, data, path=b"/home/data")
+    inside = number_in(catalog.slot_of(number), inner)
+    for parent, name in ((data, b"inner"), (top, b"data")):
+        ino_of(await send(admin, pb.RmDir(parent=parent, name=name)))
+    await mkdir(admin, b"data", top)
+    await mkdir(admin, b"hom")
+    assert await stat(await site.mounted("neighbour", path=b"hom"), inside) == errno.ENOENT
+    assert await stat(await site.mounted("stranger", path=b"home", **USER), inside) == errno.ENOENT
+    with pytest.raises(Disconnected):
+        await site.client("stranger").peer(subdir=b"home/data@v1")
+    await site.grant("ann", path=b"home/data")
+    ann = await site.client("ann").peer(subdir=b"home/data@v1/inner")
+    assert (ann.root, await stat(ann, inside)) == (inside, 0)
+    assert "read-only" in ann.attached.grant_json
+    await ann.close()
+    ann = await site.client("ann").peer(subdir=b"home/data@v1/inner", session=ann.attached.session, secret=ann.attached.secret)
+    assert (ann.root, await delete(admin, number)) == (inside, errno.EBUSY)
+    real = await mkdir(admin, b"data@v1", top)
+    assert (await site.admin.peer(subdir=b"home/data@v1")).root == real
+    await ann.send(pb.ClientFrame(detach=True))
+    await ann.ending()
+    assert not await delete(admin, number)
+
+
+async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -> None:
+    live, other = await sample(admin, b"heard"), await site.admin.peer()
+
+    async def heard() -> set[bytes | int]:
+        await other.read(confirm=pb.Confirm())
+        notes, other.notes = other.notes, []
+        deleted = [one.inval_inode.ino for one in notes if one.inval_inode.whole_snapshot]
+        return {*deleted, *filter(None, [one.inval_entry.name for one in notes])}
+
+    assert (await other.lookup(NAME, live.top)).errno == errno.ENOENT
+    first = await snap(admin, live.top)
+    assert await heard() == {NAME}
+    second = await snap(admin, live.top, b"v2")
+    assert not await stat(other, old(first, live).file)
+    assert not await delete(admin, first)
+    assert await heard() == {old(first, live).top}
+    assert [one.name for one in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
+    assert not await delete(admin, second)
+    assert await heard() == {NAME, b"v2", old(second, live).top}
