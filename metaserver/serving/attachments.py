@@ -15,7 +15,6 @@ from keelfs.core.access.grant import Grant, Role, components
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.namespace import WithSnapshots, root_of, spelled_out
-from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken

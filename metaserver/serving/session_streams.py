@@ -29,7 +29,6 @@ from keelfs.core.cluster import mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
-from keelfs.core.snapshots.namespace import is_live
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX

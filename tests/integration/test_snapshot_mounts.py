@@ -67,6 +67,11 @@ def test_programs_tell_old_from_new(here: Path, volume: keelfs.Volume, tmp_path:
     then = versions(data, volume)
     read_with_programs(data, then, tmp_path)
     assert volume.read_bytes("data@v1/sub/f") == OLD
+    with keelfs.Volume(f"{volume.url}/data@v1") as inside:
+        assert inside.read_bytes("sub/f") == OLD
+        assert inside.statvfs(".").f_flag & os.ST_RDONLY
+        with pytest.raises(OSError, match="mounted"):
+            volume.delete_snapshot("data", "v1")
     volume.write_bytes("data@v2", b"a real name")
     assert fsspec.filesystem("keel").cat_file(f"{volume.url}/data@v1/sub/f") == OLD
     with open(then / "sub/f", "rb", buffering=0) as file:

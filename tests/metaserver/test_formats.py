@@ -85,6 +85,10 @@ async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses
         refused = await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))
         assert (refused.errno, harness.server.store.index_applied) == (errno.ENOSYS, index)
         assert "keelfs cluster finalize" in refused.detail
+        grant = '{"name":"eve","role":"mount","volume":"vol","snapshots":true}'
+        async with harness.admin_stub() as stub:
+            with pytest.raises(grpc.aio.AioRpcError, match="keelfs cluster finalize"):
+                await stub.AddGrant(admin_pb2.AddGrantRequest(grant_json=grant))
         assert await finalize(harness) == f"{OLD} to {NEW}"
         assert not (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).errno
     monkeypatch.setattr(formats, "NEWEST", OLD)
