@@ -38,6 +38,7 @@ OVERWRITES = {
     *("open to overwrite", "overwrite", "commit a hole", "unlink", "rmdir", "rename from there", "rename to there", "exchange"),
     *("chmod", "truncate", "chattr", "set an xattr", "remove an xattr", "punch a hole", "compact", "repack"),
     *("copy_file_range from there", "copy_file_range to there", "claim deletes", "finish deletes"),
+    *("create a snapshot", "delete a snapshot", "hold a snapshot"),
 }
 REFUSED = {Mode.READ_ONLY: APPENDS | OVERWRITES, Mode.APPEND_ONLY: OVERWRITES, Mode.READ_WRITE: set()}
 
@@ -70,7 +71,7 @@ async def test_each_mode_gets_the_answers_of_an_administrator_or_a_refusal_that_
             usual = await outcomes(site, admin, client, home)
         assert not {errno.EROFS, errno.EPERM, errno.EOPNOTSUPP} & {code for code, _ in usual.values()}
         for mode in Mode:
-            await site.grant(mode.value, path=b"home", mode=mode)
+            await site.grant(mode.value, path=b"home", mode=mode, snapshots=True)
             refusals = (errno.EROFS,) if mode is Mode.READ_ONLY else (errno.EPERM, errno.EOPNOTSUPP)
             async with intrude(site, mode.value, subdir=b"home") as client:
                 found = await outcomes(site, admin, client, home)
@@ -107,7 +108,7 @@ async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -
     """Otherwise a change under a lease could get another result at the server, which would fence the session."""
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
-        client = await site.mounted("eve", users=(uid,), groups=(100, 101), squash=True)
+        client = await site.mounted("eve", users=(uid,), groups=(100, 101), squash=True, snapshots=True)
         there = await sample(client, b"own", await mkdir(await site.admin.peer(), b"home"))
         guard = site.server.leader_state.sessions.get(client.attached.session).stream.guard
         terms = Terms.parse(client.attached.grant_json)

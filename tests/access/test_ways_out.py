@@ -368,8 +368,9 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
     there = await sample(scene.admin, b"theirs", scene.own.top)
     await scene.chmod(there.file, 0o660)
     await scene.chmod(there.top, 0o771)
-    await scene.site.grant("eve", path=b"home", **terms)
+    await scene.site.grant("eve", path=b"home", snapshots=True, **terms)
     public = ("look up", "resolve", "stat", "read a link", "list xattrs", "unlock", "create an existing name")
+    public += ("list snapshots",)  # as in `.snapshots`, which needs only the right to enter the directory
     async with scene.eve(leases=True, acknowledges=True) as eve:
         number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
         before = state(scene.site)

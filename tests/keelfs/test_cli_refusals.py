@@ -301,6 +301,7 @@ def volumes(cluster: Cluster) -> list[dict[str, object]]:
 
 def test_destroying_what_is_in_use(refused: Refused, cluster: Cluster) -> None:
     refused(1, "in use by ", "volume", "destroy", cluster.url, "--yes")
+    refused(2, "only a part of volume", "volume", "destroy", f"{cluster.url}@v1", "--yes")
     done = keelfs("volume", "destroy", cluster.url, check=False)
     assert done.returncode == 1
     assert "in use by " in done.stderr

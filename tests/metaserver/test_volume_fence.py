@@ -11,6 +11,8 @@ import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
 from keelfs.core import volumes
+from keelfs.core.snapshots.catalog import slot_of
+from keelfs.core.snapshots.namespace import list_of, number_in
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.session_limits import HELD_MAX
@@ -26,6 +28,8 @@ class There(NamedTuple):
     doomed: int  # a slice in the other volume's delete queue
     own_root: int
     own_file: int
+    volume: int
+    snapshot: int
 
 
 ENFORCED = pb.Cred(enforce=True)
@@ -33,7 +37,7 @@ ENFORCED = pb.Cred(enforce=True)
 #: For every operation, requests that name inodes of the other volume.
 FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "lookup": lambda t: [pb.Lookup(parent=t.root, name=b"file", hold=True), pb.Lookup(parent=t.root, name=b"none")],
-    "getattr": lambda t: [pb.GetAttr(ino=t.file)],
+    "getattr": lambda t: [pb.GetAttr(ino=ino) for ino in (t.file, number_in(slot_of(t.snapshot), t.file), list_of(t.root))],
     "readlink": lambda t: [pb.ReadLink(ino=t.link)],
     "readdir": lambda t: [pb.ReadDir(ino=t.root, attrs=True)],
     "open": lambda t: [pb.Open(ino=t.file, want_slices=True)],
@@ -61,7 +65,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
         pb.Rename(parent=t.own_root, name=b"own", parent2=t.root, name2=b"n"),
         pb.Rename(parent=t.root, name=b"file", parent2=t.root, name2=b"n"),
     ],
-    "setattr": lambda t: [pb.SetAttr(ino=t.file, valid=1, mode=0o777)],
+    "setattr": lambda t: [pb.SetAttr(ino=ino, valid=1, mode=0o777) for ino in (t.file, list_of(t.root))],
     "commit_slices": lambda t: [pb.CommitSlices(ino=t.file, slices=[pb.NewSlice(size=3, len=3, data=b"bad", slice=1)])],
     "setxattr": lambda t: [pb.SetXattr(ino=t.file, name=b"user.a", value=b"bad")],
     "removexattr": lambda t: [pb.RemoveXattr(ino=t.file, name=b"user.a")],
@@ -73,6 +77,9 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     ],
     "tmpfile": lambda t: [pb.TmpFile(parent=t.root, mode=0o644)],
     "list_snapshots": lambda t: [pb.ListSnapshots(ino=t.root)],
+    "create_snapshot": lambda t: [pb.CreateSnapshot(ino=t.root, name=b"n")],
+    "delete_snapshot": lambda t: [pb.DeleteSnapshot(volume=t.volume, number=t.snapshot)],
+    "hold_snapshot": lambda t: [pb.HoldSnapshot(volume=t.volume, number=t.snapshot, hold="job")],
     "set_flags": lambda t: [pb.SetFlags(ino=t.file, flags=0x10)],
     "check_copy": lambda t: [pb.CheckCopy(ino=t.file, slice=t.doomed, pos=[0], len=[3], digest=bytes(32))],
     "compact_chunk": lambda t: [pb.CompactChunk(ino=t.file, slice=1, pos=[0], len=[3], digest=bytes(32))],
@@ -119,7 +126,8 @@ async def fill(other: Peer, own: Peer) -> There:
     for number in (doomed, doomed + 1):  # the second takes the place of the first
         slices = [pb.NewSlice(slice=number, size=4096, len=4096)]
         assert not (await other.change(commit_slices=pb.CommitSlices(ino=ino, slices=slices))).errno
-    return There(other.root, file, link, doomed, own.root, own_file)
+    snapshot = (await other.change(create_snapshot=pb.CreateSnapshot(ino=other.root, name=b"v1"))).first
+    return There(other.root, file, link, doomed, own.root, own_file, other.attached.volume_id, snapshot)
 
 
 @pytest.mark.parametrize("kind", [*FOREIGN, *HARMLESS])
