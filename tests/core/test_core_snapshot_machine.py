@@ -24,6 +24,7 @@ from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.snapshots import catalog, history, namespace
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope
 from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
 from tests import acl_text
 
@@ -144,7 +145,11 @@ class Run:
         shown = WithSnapshots(self.world.txn)
         for number, copy in self.copies.items():
             one = catalog.known(self.world.txn, self.world.volume, number)
-            assert not copy or copy_of(shown, namespace.root_of(one)) == copy, one
+            if one.scope is Scope.TASK:  # no session may see it
+                assert shown.get(keys.inode(namespace.root_of(one))) is None
+                assert not copy or copy_of(SnapshotView(self.world.txn, one), one.directory) == copy, one
+            else:
+                assert not copy or copy_of(shown, namespace.root_of(one)) == copy, one
 
     def sweep(self) -> None:
         while sweep.has_work(self.world.txn, self.world.volume, self.world.now_ns):
