@@ -15,8 +15,8 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from keelfs.core import entry as ops
 from keelfs.core import codec, footprint, keys, reads
+from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASH
