@@ -192,6 +192,15 @@ def saves_no_data() -> None:
     patch(preserving, _is_seen=lambda of, key, old, new: key[:1] != keys.CHUNK and original(of, key, old, new))
 
 
+def overlooks_leases() -> None:
+    """A leader creates a snapshot without asking leaseholders for their unsent changes."""
+    from keelfs.metaserver.lease import admission
+
+    original = admission._sums_up
+
+    patch(admission, _sums_up=lambda stream, kind, message: kind != "create_snapshot" and original(stream, kind, message))
+
+
 def hears_nothing() -> None:
     """A mount does not listen when it is told that others have changed something."""
     from keelfs.client.files.metadata_cache import MetadataCache
@@ -338,6 +347,7 @@ _ALL: Final = (
     Defect("skips-changes", SERVER, "changes", "none", skips_changes),
     Defect("answers-behind", SERVER, "mirrors", "none", answers_behind),
     Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
+    Defect("overlooks-leases", SERVER, "snapshots", "none", overlooks_leases),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),

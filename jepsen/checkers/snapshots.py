@@ -118,5 +118,6 @@ class _Series:
         elif any(map(fits, self._states[newest + 1 :])):
             yield Violation(NOT_LATER, f"{read.key} has {key} as it was later", (creation, changes[begun], read))
         else:
-            why = trees.difference(self._states[newest], *looks[key])
+            nearest = max(self._states[oldest : newest + 1], key=lambda state: sorted(state) == looks[key][0])
+            why = trees.difference(nearest, *looks[key])
             yield Violation(WHOLE, f"{read.key} has {key} as it never was: {why}", (creation, read))

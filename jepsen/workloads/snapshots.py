@@ -76,7 +76,7 @@ def _keeper(root: Path, hands: Hands, places: list[tuple[Hands, Path]]) -> Calla
 
     def step() -> None:
         time.sleep(rng.random() * _PAUSE_S)
-        if kept and rng.random() < 0.7:
+        if kept and rng.random() < 0.4:
             _read(*rng.choice(places), rng.choice(kept))
         elif len(kept) < _KEPT:
             name = hands.name()

@@ -290,7 +290,7 @@ def versions(key: bytes) -> bytes:
 
 
 def version(key: bytes, number: int) -> bytes:
-    return versions(key) + _U64.pack(number)
+    return b"".join((VERSION, key[1:9], key[:1], key[9:], b"\0", _U64.pack(number)))  # `versions`, without two calls
 
 
 def of_version(key: bytes) -> tuple[bytes, int]:

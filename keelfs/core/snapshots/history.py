@@ -76,6 +76,11 @@ def decode(value: bytes) -> History:
     return History(volume, newest, horizon, tuple(map(Span._make, _SPAN.iter_unpack(value[_HISTORY.size :]))))
 
 
+def newest_of(value: bytes) -> int:
+    """Like `decode(value).newest`, without the spans."""
+    return int(_HISTORY.unpack_from(value)[2]) if len(value) > _HISTORY.size else decode(value).newest
+
+
 def encode_saved(one: Saved) -> bytes:
     return _SAVED.pack(codec.VERSION, one.volume, one.value is not None) + (one.value or b"")
 
@@ -88,7 +93,7 @@ def decode_saved(value: bytes) -> Saved:
 
 
 def saved_value(value: bytes) -> bytes | None:
-    """Like `decode_saved(value).value`, for readers in a hurry."""
+    """Like `decode_saved(value).value`, without building a tuple."""
     if len(value) > _SAVED.size and value[0] == codec.VERSION:
         return value[_SAVED.size :]
     return decode_saved(value).value

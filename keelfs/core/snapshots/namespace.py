@@ -98,7 +98,7 @@ class WithSnapshots:
             return value
         if key[1:3] == _LIVE or key[0] not in history.KINDS:
             return self._entry_of_list(key) if key[9:] == NAME else None
-        number = keys.number_at(key)
+        number = int.from_bytes(key[1:9])
         if number >> INO_BITS == _LIST:
             return self._in_list(split(number)[1], key)
         if (view := self.view_of(number)) is None:

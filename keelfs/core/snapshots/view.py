@@ -54,7 +54,7 @@ class SnapshotView:
         if value is not None and kind in keys.INODE:
             return value if codec.inode_version(value) <= self._version else None
         if value is not None and kind in _ENTRIES:
-            directory = self._directory(keys.number_at(key))
+            directory = self._directory(int.from_bytes(key[1:9]))
             return value if directory is not None and self._has_entry(directory, key, value) else None
         return value
 
@@ -83,7 +83,7 @@ class SnapshotView:
     def _has_changed(self, key: bytes) -> bool:
         """Whether the inode of this key has changed since the snapshot."""
         value = self._txn.get(keys.HISTORY + key[1:9])
-        return value is not None and history.decode(value).newest >= self._number
+        return value is not None and history.newest_of(value) >= self._number
 
     def _directory(self, ino: int) -> _Directory | None:
         if self._last[0] != ino:
