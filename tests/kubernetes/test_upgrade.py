@@ -107,3 +107,9 @@ def test_an_upgrade_from_the_last_release_keeps_files_claims_and_snapshots(own_k
         ended = work.wait("pod", name, lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
         assert ended["status"]["phase"] == "Succeeded", work.logs(name)
     assert work.logs("newcomer") == "old\nnew\n"
+
+    protected = work.wait("volumesnapshot", "before", lambda found: found["metadata"].get("finalizers"))
+    content = protected["status"]["boundVolumeSnapshotContentName"]
+    assert work.get("volumesnapshotcontent", content)
+    work.delete("volumesnapshot", "before")
+    assert not work.get("volumesnapshotcontent", content)
