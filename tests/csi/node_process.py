@@ -54,7 +54,7 @@ class FileCluster:
     async def node(self) -> Json:
         return dict(self._read("node.json"))
 
-    async def pods(self, age_s: float = 0.0) -> list[Json]:
+    async def own_pods(self) -> list[Json]:
         found = [json.loads(path.read_text()) for path in self._directory.glob("pods/*.json")]
         for pod in found:
             if not runs(pod["pid"]):
@@ -66,7 +66,7 @@ class FileCluster:
         """No application pod is known."""
 
     async def mount_pod(self, name: str) -> Json | None:
-        return next((pod for pod in await self.pods() if pod["metadata"]["name"] == name), None)
+        return next((pod for pod in await self.own_pods() if pod["metadata"]["name"] == name), None)
 
     async def create_pod(self, pod: Json) -> str:
         if (self._directory / "no-pods").exists():

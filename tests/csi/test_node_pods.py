@@ -14,6 +14,7 @@ from keelfs.csi.node import mount_pod, pod_reconciler
 from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.control_groups import PodGroup
 from keelfs.csi.node.host import Host
+from keelfs.csi.node.mount_pod import Cause
 from keelfs.csi.node.record import Record
 from keelfs.csi.node.state_dir import StateDir
 from keelfs.fuseclient.takeover.status import State, Status
@@ -81,7 +82,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FullNode:
 
 async def test_a_mount_pod_gets_the_slot_of_the_placeholder(node: FullNode) -> None:
     await node.run(30)
-    assert (node.asked, node.reconciler.trouble, [pod["status"] for pod in node.pods.values()]) == (1, "", [{}])
+    assert (node.asked, node.reconciler.trouble, [pod["status"] for pod in node.pods.values()]) == (1, None, [{}])
 
 
 async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_and_says_why(node: FullNode) -> None:
@@ -89,10 +90,24 @@ async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_an
     await node.run(2)
     waiting = list(node.pods)
     await node.run(3600)
-    assert "does not fit on its node (0/2 nodes are available: 1 Too many pods); delete a pod" in node.reconciler.trouble
-    assert node.reconciler.waits_for_node  # so a mount that ends keeps its unsynced data
+    assert "does not fit on its node (0/2 nodes are available: 1 Too many pods); delete a pod" in node.reconciler.message
+    assert node.reconciler.suffers(Cause.NO_ROOM)  # so a mount that ends keeps its unsynced data
     assert list(node.pods) == waiting
     assert 3 < node.asked < 10
+    node.slots = 1
+    await node.run(11)
+    assert node.reconciler.trouble is None
+
+
+async def test_a_pod_of_version_0_2_gets_its_weight_while_its_successor_waits(node: FullNode, tmp_path: Path) -> None:
+    uid = UID.replace("a", "b")
+    weight = put(tmp_path / f"kubepods/burstable/pod{uid}/cpu.weight", "1\n")
+    node.has_placeholder, node.record.pod, node.pods["old"] = False, "old", {"metadata": {"uid": uid}, "status": {}}
+    node.hold("old", State.SERVING)
+    for _ in range(2):
+        await node.run(5)
+        assert (weight.read_text(), list(node.pods)) == ("157", ["old", node.record.pod])
+        weight.write_text("1\n")  # as systemd does when it reloads
 
 
 async def test_a_crashed_pod_keeps_its_slot_until_its_successor_serves(node: FullNode) -> None:

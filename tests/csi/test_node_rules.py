@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 from unittest.mock import AsyncMock, Mock
 
@@ -16,6 +17,8 @@ from keelfs.csi import api
 from keelfs.csi.node import mount as node_mount
 from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.host import Host, Times
+from keelfs.csi.node.mount_pod import Cause
+from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import Record
 from keelfs.csi.node.settings import NodeSettings
 from keelfs.csi.node.state_dir import StateDir
@@ -45,7 +48,7 @@ def cluster() -> FakeCluster:
 def host(tmp_path: Path, cluster: FakeCluster) -> Host:
     settings = NodeSettings(parameters={"mountImage": "keelfs:1"})
     paths = tmp_path, tmp_path / "keys", tmp_path / "none"
-    return Host("node1", *paths, cast("Cluster", cluster), Times(report_s=0), settings, {"uid": "old"})
+    return Host("node1", *paths, cast("Cluster", cluster), Times(report_s=0), settings, {})
 
 
 @pytest.fixture
@@ -74,6 +77,22 @@ async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
         await until(lambda: fetch.call_count > 1 or running.done())
         assert list(cluster.by_name) == ["first"]
     await running
+    assert not cluster.by_name
+
+
+async def test_a_mount_without_users_waits_for_room_only_while_its_token_lasts(
+    mount: node_mount.Mount, host: Host, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = time.monotonic() + host.times.token_s - 600
+    monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(StateDir, "has_spare", True)
+    monkeypatch.setattr(mount, "_keep_pod", keep_pod := AsyncMock())
+    monkeypatch.setattr(PodReconciler, "suffers", lambda _, cause: cause is Cause.NO_ROOM)
+    running = asyncio.create_task(mount.run())
+    await until(lambda: keep_pod.called or running.done())
+    assert list(cluster.by_name) == ["first"]
+    now_s += 601
+    await until(running.done)
     assert not cluster.by_name
 
 

@@ -15,6 +15,7 @@ from keelfs.csi.names import PLACEHOLDER
 
 _TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
 _KUBELET_AGAIN_S: Final = 60.0
+_PODS_AGE_S: Final = 0.5
 
 _log = get_logger(__name__)
 
@@ -39,9 +40,9 @@ class Cluster:
             raise ApiError(f"there is no node {self._node_name}; check --node", HTTPStatus.NOT_FOUND)
         return dict(found["metadata"])
 
-    async def pods(self, age_s: float = 0.0) -> list[Json]:
-        """The node's pods, as they were at most `age_s` ago. Without the kubelet, only those of the driver's namespace."""
-        oldest_s = time.monotonic() - age_s
+    async def own_pods(self) -> list[Json]:
+        """The node's pods in the driver's namespace, as they were a moment ago."""
+        oldest_s = time.monotonic() - _PODS_AGE_S
         async with self._reading:
             if self._read_s < oldest_s:
                 began_s = time.monotonic()
@@ -49,7 +50,7 @@ class Cluster:
                 if found is None:
                     found = (await self._api.listing(api.POD, self.namespace, fields=f"spec.nodeName={self._node_name}")).items
                 self._pods, self._read_s = found, began_s
-            return self._pods
+            return [pod for pod in self._pods if pod["metadata"]["namespace"] == self.namespace]
 
     async def pod(self, uid: str) -> Json | None:
         """A pod of any namespace; None if the kubelet does not know it or does not answer. It never asks the API server."""
@@ -66,7 +67,7 @@ class Cluster:
 
     async def mount_pod(self, name: str) -> Json | None:
         """None if it does not exist. Only the API server knows a pod that is not scheduled yet."""
-        found = next((pod for pod in await self._own_pods() if pod["metadata"]["name"] == name), None)
+        found = next((pod for pod in await self.own_pods() if pod["metadata"]["name"] == name), None)
         return found or await self._api.get(api.POD, name, self.namespace)
 
     async def create_pod(self, pod: Json) -> str:
@@ -88,7 +89,7 @@ class Cluster:
 
     async def delete_placeholder(self) -> bool:
         """Free the slot and the resources that the node's placeholder pod reserves. Returns whether it had any."""
-        names = [name for pod in await self._own_pods() if (name := pod["metadata"]["name"]).startswith(f"{PLACEHOLDER}-")]
+        names = [name for pod in await self.own_pods() if (name := pod["metadata"]["name"]).startswith(f"{PLACEHOLDER}-")]
         for name in names:
             await self._api.delete(api.POD, name, self.namespace, grace_s=0)
             _log.info("deleted the placeholder pod, because the node is full", pod=name)
@@ -111,9 +112,6 @@ class Cluster:
     async def secret(self, name: str, namespace: str) -> dict[str, str] | None:
         found = await self._api.get(api.SECRET, name, namespace)
         return None if found is None else secret.values(found)
-
-    async def _own_pods(self) -> list[Json]:
-        return [pod for pod in await self.pods(0.5) if pod["metadata"]["namespace"] == self.namespace]
 
     @property
     def _has_kubelet(self) -> bool:

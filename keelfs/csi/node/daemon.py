@@ -10,6 +10,7 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.csi.node.control_groups import PodGroup
 from keelfs.csi.node.host import Host
 from keelfs.csi.node.mounts import Mounts
 from keelfs.csi.node.service import NodeService
@@ -22,19 +23,23 @@ _log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager
-async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = "") -> AsyncIterator[None]:
+async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = "", pod_uid: str = "") -> AsyncIterator[None]:
     """Serve PLUGIN_DIR/csi.sock. It starts without the API server, and has the spare descriptors on entry.
-    `topology_keys`: the labels that say where the node is. `metrics`: as for `serving`. Raises ClientError."""
-    mounts, times = Mounts(host), host.times
+    `topology_keys`: the labels that say where the node is. `metrics`: as for `serving`. `pod_uid`: of the node plugin's pod.
+    Raises ClientError."""
+    mounts, times, own_group = Mounts(host), host.times, PodGroup(host.cgroup_root, pod_uid)
     service, endpoint = NodeService(host, mounts, topology_keys), host.plugin_dir / "csi.sock"
     try:
         mounts.load()
     except OSError as error:
         raise ClientError(f"cannot use {error.filename}: {error.strerror}; run the CSI node plugin as root") from error
 
+    async def keep_weight() -> None:
+        own_group.raise_weight()  # systemd resets it when it reloads
+
     jobs: list[tuple[Callable[[], Awaitable[None]], float]] = [
         (host.read_settings, times.settings_s),
-        (host.keep_weight, times.report_s),
+        (keep_weight, times.report_s),
         (service.release_unclaimed, times.settings_s),
         (mounts.renew_tokens, times.maintenance_s),
         (mounts.renew_keys, times.report_s),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -46,9 +46,8 @@ class Host:
     cluster: Cluster
     times: Times = field(default_factory=Times)
     settings: NodeSettings = field(default_factory=NodeSettings)
-    metadata: dict[str, Any] = field(default_factory=dict)  # of the Node object; empty until the API server has answered
+    labels: dict[str, str] | None = None  # of the Node object; None until the API server has answered
     cgroup_root: Path = control_groups.ROOT
-    own_group: control_groups.PodGroup | None = None
     _text: bytes | None = None
     _upgrade_s: float = 0.0
 
@@ -60,10 +59,6 @@ class Host:
         """Where a mount pod finds the key of its volume. Its state directory is on a disk, next to the encrypted data."""
         return self.key_dir / f"{mount_id}.pod"
 
-    @property
-    def labels(self) -> dict[str, str]:
-        return dict(self.metadata.get("labels", {}))
-
     async def read_settings(self) -> None:
         """Read the file and the node's labels, if the file has changed. Raises ClientError, and then keeps the old settings."""
         try:
@@ -72,17 +67,12 @@ class Host:
             raise ClientError(f"cannot read {self.settings_file}: {error.strerror}", exit_code=ExitCode.USAGE) from None
         if text != self._text:
             NodeSettings.parse(text, {})  # a wrong file costs no request
-            metadata = await self.cluster.node()
-            self.settings, self.metadata, self._text = NodeSettings.parse(text, metadata.get("labels", {})), metadata, text
+            labels = (await self.cluster.node()).get("labels", {})
+            self.settings, self.labels, self._text = NodeSettings.parse(text, labels), labels, text
 
     async def forget_labels(self) -> None:
         """Let the next `read_settings` ask for the node's labels again."""
         self._text = None
-
-    async def keep_weight(self) -> None:
-        """Of the node plugin's own pod. systemd resets it when it reloads."""
-        if self.own_group is not None:
-            self.own_group.raise_weight()
 
     def may_upgrade(self) -> bool:
         """Mounts take turns, because each needs two pods for a moment."""

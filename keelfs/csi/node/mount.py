@@ -12,6 +12,7 @@ Nothing is mounted on the staging paths: the kubelet does not unstage a volume t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import time
@@ -26,6 +27,7 @@ from keelfs.csi.mount_options import Options
 from keelfs.csi.node import caches, child, mount_pod
 from keelfs.csi.node.child_calls import Call
 from keelfs.csi.node.credentials import Credentials
+from keelfs.csi.node.mount_pod import Cause
 from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import remove_tree, write_private
 from keelfs.csi.node.state_dir import StateDir
@@ -72,7 +74,7 @@ class Mount:
         self._wanted: tuple[object, Json, str] | None = None
         self._probe: Call | None = None
         self._error = ""
-        self._served_s = time.monotonic()
+        self._served_s = self._used_s = time.monotonic()  # when it last served, and last had a volume
         self._reports_due_s: dict[str, float] = {}
 
     def save(self) -> None:
@@ -102,10 +104,6 @@ class Mount:
     def is_serving(self) -> bool:
         return self._mounted is not None and self._state.status().state is State.SERVING and self._state.has_holder()
 
-    @property
-    def _is_out_of_memory(self) -> bool:
-        return self._pods.trouble == mount_pod.OUT_OF_MEMORY
-
     def problem(self) -> str:
         """Why the mount does not serve, and what to do; empty if it serves."""
         if self.is_serving:
@@ -114,8 +112,8 @@ class Mount:
         where = f"{self.record.pod} -n {self._host.cluster.namespace}"
         return (
             self._error
-            or (said and not self._is_out_of_memory and f"the mount failed: {said}")
-            or self._pods.trouble
+            or (said and not self._pods.suffers(Cause.OUT_OF_MEMORY) and f"the mount failed: {said}")
+            or self._pods.message
             or f"the mount pod is starting; see kubectl describe pod {where}"
         )
 
@@ -180,6 +178,7 @@ class Mount:
             self._note_serving()
         if not self.record.volumes:
             return await self._end()
+        self._used_s = time.monotonic()
         if self._mounted is None or await self._is_dead():
             await self._mount()
         if self._must_rebind and self.is_serving:
@@ -211,11 +210,13 @@ class Mount:
         self._mounted, record.served = None, False
         self.save()
         self._state.drop_spare()
-        await Call(child.remove, self.mountpoint).result()
+        if mount_table.mounted_at(self.mountpoint):  # a new mount does not wait for that process
+            await Call(child.remove, self.mountpoint).result()
         await self._pods.end()
         self._state.reset()
         credentials.write_for_pod(self._state, self._key_dir, self._host, record)
-        os.mkdir(self.mountpoint)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(self.mountpoint)
         source = str(credentials.secret.url(record.volume, record.path))
         options = Options.parse(record.options).for_kernel(source, squashed=record.squashed)
         self._state.keep_spare(kernel_mount.mount(self.mountpoint, replace(options, nonempty=True)).fd)
@@ -237,7 +238,7 @@ class Mount:
 
     async def _keep_pod(self) -> None:
         host, secret = self._host, self._own_credentials().secret
-        if not host.metadata:
+        if host.labels is None:
             raise ClientError("the driver has not read its settings and its Node yet; see its log")
         inputs = host.settings, secret
         if self._wanted is None or self._wanted[0] != inputs:
@@ -246,8 +247,9 @@ class Mount:
             self._wanted = inputs, pod, mount_pod.digest_of(pod, secret)
         known = self._pods.trouble
         await self._pods.reconcile(*self._wanted[1:])
-        if self._pods.trouble not in ("", known) and self.record.served and (self._is_out_of_memory or not self.is_serving):
-            await self.warn("MountRestarted", self._pods.trouble)
+        is_news = self._pods.trouble not in (None, known) and self.record.served
+        if is_news and (self._pods.suffers(Cause.OUT_OF_MEMORY) or not self.is_serving):
+            await self.warn("MountRestarted", self._pods.message)
 
     def _own_credentials(self) -> Credentials:
         if self.credentials is None:
@@ -257,7 +259,9 @@ class Mount:
     async def _end(self) -> bool:
         """Unmount while a pod serves, and wait until it has stored everything. Returns whether all is done."""
         has_holder, state = self._state.has_holder(), self._state.status().state
-        if (has_holder and state is State.SERVING) or self._pods.waits_for_node:
+        # The token is not renewed any more. Once it has expired, no pod can store anything.
+        awaits_room = self._pods.suffers(Cause.NO_ROOM) and time.monotonic() < self._used_s + self._host.times.token_s
+        if (has_holder and state is State.SERVING) or awaits_room:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
         may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue
@@ -283,7 +287,7 @@ class Mount:
     async def _report_problems(self) -> None:
         """Tell the application pods about problems that last."""
         problem = self.problem()
-        upgrade = "" if problem else self._error or self._pods.trouble
+        upgrade = "" if problem else self._error or self._pods.message
         found = {
             "MountUnavailable": problem and f"programs wait for the volume, because {problem}",
             "MountUpgradeFailed": upgrade and f"the old mount pod goes on serving, because {upgrade}",

@@ -3,6 +3,8 @@ node plugin allows exactly such pods."""
 
 from __future__ import annotations
 
+import enum
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from keelfs.csi.mount_options import Options
@@ -35,7 +37,24 @@ _STORING_S: Final = 60
 _LEAVE: Final = f"echo ${NAME_VARIABLE} >>{_STATE}/{LEAVING}; sleep {_LEAVING_S}"
 _OWN_NAME: Final = {"name": NAME_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
 
-OUT_OF_MEMORY: Final = "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower buffer_size"
+
+class Cause(enum.Enum):
+    NO_ROOM = enum.auto()  # the scheduler or the kubelet has refused the pod for lack of resources. That may pass
+    OUT_OF_MEMORY = enum.auto()
+    OTHER = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """Why a mount pod does not run or has restarted. `message` says that to the user, and what to do."""
+
+    cause: Cause
+    message: str
+
+
+OUT_OF_MEMORY: Final = Trouble(
+    Cause.OUT_OF_MEMORY, "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower buffer_size"
+)
 _CONTAINER: Final = "mount"
 _PULL: Final = "check mountImage and the chart's imagePullSecrets"
 _FULL: Final = "delete a pod on this node, lower the mount's requests, or let claims share mounts with mountSharing"
@@ -189,15 +208,10 @@ def unschedulable(pod: Json) -> str:
     return next((one.get("message", "no reason given") for one in conditions if one.get("reason") == "Unschedulable"), "")
 
 
-def waits_for_node(pod: Json) -> bool:
-    """Whether the scheduler or the kubelet has refused the pod for lack of resources."""
-    return bool(unschedulable(pod)) or pod.get("status", {}).get("reason", "").startswith(("Evicted", "OutOf"))
-
-
-def trouble(pod: Json) -> str:
-    """Why the pod does not run or has restarted, and what to do; empty if its status shows no failure."""
+def trouble(pod: Json) -> Trouble | None:
+    """None if the pod's status shows no failure."""
     if why := unschedulable(pod):
-        return f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}"
+        return Trouble(Cause.NO_ROOM, f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}")
     container, where = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
     state = container.get("state", {})
     if "running" in state or state.get("waiting", {}).get("reason") == "CrashLoopBackOff":
@@ -206,12 +220,13 @@ def trouble(pod: Json) -> str:
     found = pod["status"] if pod.get("status", {}).get("reason") else found
     reason = found.get("reason", "")
     if reason in ("", "ContainerCreating", "PodInitializing", "Completed"):
-        return ""
+        return None
     if reason == "OOMKilled":
         return OUT_OF_MEMORY
     last_line = found.get("message", "").strip().rpartition("\n")[2][:300]
     remedy = _REMEDIES.get(reason, f"see kubectl describe pod {where}")
-    return f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}"
+    cause = Cause.NO_ROOM if reason.startswith(("Evicted", "OutOf")) else Cause.OTHER
+    return Trouble(cause, f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}")
 
 
 def _container(pod: Json) -> Json:

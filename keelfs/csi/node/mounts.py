@@ -147,11 +147,10 @@ class Mounts:
                 await remove_tree(path)
                 with contextlib.suppress(OSError):
                     path.unlink()
-        for pod in (one["metadata"] for one in await self._host.cluster.pods()):
-            if pod["namespace"] == self._host.cluster.namespace and MOUNT_LABEL in pod.get("labels", {}):
-                known = [name for mount in self for name in (mount.record.pod, *mount.record.earlier_pods)]
-                if pod["name"] not in known and "deletionTimestamp" not in pod:
-                    await self._host.cluster.delete_pod(pod["name"])
+        for pod in (one["metadata"] for one in await self._host.cluster.own_pods()):
+            known = [name for mount in self for name in (mount.record.pod, *mount.record.earlier_pods)]
+            if MOUNT_LABEL in pod.get("labels", {}) and pod["name"] not in known and "deletionTimestamp" not in pod:
+                await self._host.cluster.delete_pod(pod["name"])
         in_use = {mount.record.cache_name for mount in self}
         for path in caches.expired(self._host.settings.cache_dirs, in_use, time.time()):
             await remove_tree(path)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
@@ -15,6 +16,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.csi.node import mount_pod
 from keelfs.csi.node.control_groups import PodGroup
+from keelfs.csi.node.mount_pod import Cause, Trouble
 from keelfs.fuseclient.takeover.status import State
 
 if TYPE_CHECKING:
@@ -37,21 +39,32 @@ _UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod s
 _log = get_logger(__name__)
 
 
+@dataclass(slots=True)
+class _Newest:
+    """What the reconciler knows about the newest pod. Times are monotonic."""
+
+    held_s: float  # when it last held the mount, or was created
+    exists: bool = True  # False: the request that creates it has failed
+    look_s: float = 0.0  # when to read its status again
+    placeholder_s: float = 0.0  # when to delete the placeholder for it again
+    slots_freed: int = 0
+    oom_kills: int | None = None  # None until the first look: a predecessor has reported earlier ones
+
+
 class PodReconciler:
     """The pods of one mount. `trouble`: the last failure since the newest pod has served. Methods raise ApiError."""
 
     def __init__(self, host: Host, record: Record, state: StateDir, save: Callable[[], None]) -> None:
-        self.trouble = ""
+        self.trouble: Trouble | None = None
         self._host = host
         self._record = record
         self._state = state
         self._save = save
-        self._held_s = time.monotonic()  # when the newest pod last held the mount, or was created
-        self._exists, self._waits_for_node = True, False
-        self._failures = self._slots_freed = 0
-        self._look_s = self._created_s = self._placeholder_s = 0.0
-        self._group: PodGroup | None = PodGroup(host.cgroup_root, record.pod_uid)  # None: the node has none that we know
-        self._oom_kills: int | None = None  # until the first look: a predecessor has reported earlier ones
+        self._newest = _Newest(time.monotonic())
+        self._failures, self._created_s = 0, 0.0  # pods in a row that have not served, and when the last was created
+        self._groups: dict[str, PodGroup | None] = {}  # by pod. None: the node has none that we know
+        if record.pod_uid:
+            self._groups[record.pod] = PodGroup(host.cgroup_root, record.pod_uid)
 
     async def reconcile(self, wanted: Json, wanted_digest: str) -> None:
         """Take one step towards a pod like `wanted` that serves the mount. While one does, this makes no request."""
@@ -59,14 +72,15 @@ class PodReconciler:
         holder = status.holder if self._state.has_holder() else ""
         holds = bool(holder) and holder == record.pod
         if holds:
-            self._held_s = time.monotonic()
+            self._newest.held_s = time.monotonic()
             if status.state is State.SERVING:
-                self._failures, self.trouble = 0, ""
+                self._failures, self.trouble = 0, None
                 await self._delete(record.earlier_pods)
-        self._tend_group(is_running=holds)
-        stays = record.pod and self._exists and not self._state.is_leaving(record.pod)
+        await self._keep_weights(holder)
+        self._notice_oom_kills()
+        stays = record.pod and self._newest.exists and not self._state.is_leaving(record.pod)
         if wanted_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
-            self._failures, self.trouble = 0, ""
+            self._failures, self.trouble = 0, None
         elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod, is_served=bool(holder))):
             return
         if await self._replace(wanted, wanted_digest, holder):
@@ -74,49 +88,58 @@ class PodReconciler:
             await self._delete([name for name in record.earlier_pods if name != status.holder])
 
     @property
-    def waits_for_node(self) -> bool:
-        """Whether the newest pod does not run because the node is full or under pressure. That passes."""
-        return self._waits_for_node and bool(self.trouble)
+    def message(self) -> str:
+        """Of the trouble; empty if there is none."""
+        return self.trouble.message if self.trouble else ""
+
+    def suffers(self, cause: Cause) -> bool:
+        return self.trouble is not None and self.trouble.cause is cause
 
     async def end(self) -> None:
         """Delete all pods. The next `reconcile` creates one."""
         if self._record.pod:
             self._record.earlier_pods.append(self._record.pod)
-            self._record.pod = ""
+            self._record.pod = self._record.pod_uid = ""
             self._save()
         await self._delete(self._record.earlier_pods)
 
-    def _tend_group(self, *, is_running: bool) -> None:
-        """Keep the pod's CPU weight, which systemd may reset. Notice a killed worker, which the pod's status does not show."""
-        if self._group is None:
-            return
-        if not self._group.raise_weight() and is_running:
-            _log.warning("cannot raise the CPU weight of a mount pod; set mountCpuRequest", pod=self._record.pod)
-            self._group = None
-            return
-        before, self._oom_kills = self._oom_kills, self._group.oom_kills()
-        if before is not None and self._oom_kills > before:
-            self.trouble = mount_pod.OUT_OF_MEMORY
+    async def _keep_weights(self, holder: str) -> None:
+        """systemd may reset a pod's CPU weight. An earlier pod needs it too while its successor waits."""
+        if holder and holder not in self._groups and holder in (self._record.pod, *self._record.earlier_pods):
+            pod = await self._host.cluster.mount_pod(holder)
+            self._groups[holder] = PodGroup(self._host.cgroup_root, pod["metadata"]["uid"]) if pod else None
+        for name in {holder, self._record.pod}:
+            if (group := self._groups.get(name)) and not group.raise_weight() and name == holder:
+                _log.warning("cannot raise the CPU weight of a mount pod; set mountCpuRequest", pod=name)
+                self._groups[name] = None
+
+    def _notice_oom_kills(self) -> None:
+        """The pod's status does not show a killed worker."""
+        if group := self._groups.get(self._record.pod):
+            before, self._newest.oom_kills = self._newest.oom_kills, group.oom_kills()
+            if before is not None and self._newest.oom_kills > before:
+                self.trouble = mount_pod.OUT_OF_MEMORY
 
     async def _is_lost(self, *, has_held: bool, is_served: bool) -> bool:
-        waited_s = time.monotonic() - self._held_s
+        newest, now_s = self._newest, time.monotonic()
+        waited_s = now_s - newest.held_s
         is_stuck = has_held and waited_s > _RESTART_S
-        if time.monotonic() < self._look_s or waited_s < 1:
+        if now_s < newest.look_s or waited_s < 1:
             return is_stuck
-        self._look_s = time.monotonic() + min(_UPGRADE_LOOK_MAX_S if is_served else _LOOK_MAX_S, max(1.0, waited_s / 10))
+        newest.look_s = now_s + min(_UPGRADE_LOOK_MAX_S if is_served else _LOOK_MAX_S, max(1.0, waited_s / 10))
         pod = await self._host.cluster.mount_pod(self._record.pod)
         if pod is None:
             return True
         if not (mount_pod.unschedulable(pod) and await self._free_a_slot()):
-            self.trouble = mount_pod.trouble(pod) or self.trouble
-        self._waits_for_node = mount_pod.waits_for_node(pod)
+            self.trouble = mount_pod.trouble(pod) or (None if self.suffers(Cause.NO_ROOM) else self.trouble)
         return is_stuck or mount_pod.needs_replacement(pod)
 
     async def _free_a_slot(self) -> bool:
-        if time.monotonic() < self._placeholder_s:
+        newest = self._newest
+        if time.monotonic() < newest.placeholder_s:
             return False
-        self._slots_freed += 1
-        self._placeholder_s = time.monotonic() + _PLACEHOLDER_RETRY.delay_s(self._slots_freed)
+        newest.slots_freed += 1
+        newest.placeholder_s = time.monotonic() + _PLACEHOLDER_RETRY.delay_s(newest.slots_freed)
         return await self._host.cluster.delete_placeholder()
 
     async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> bool:
@@ -126,22 +149,22 @@ class PodReconciler:
         if self._failures and now_s < self._created_s + retry.delay_s(self._failures):
             return False
         self._failures, self._created_s = self._failures + 1, now_s
-        if self._exists:  # otherwise the last request may have taken effect after all, so keep its name
+        if self._newest.exists:  # otherwise the last request may have taken effect after all, so keep its name
             record.earlier_pods += [record.pod] if record.pod else []
             record.pod = f"keelfs-mount-{self._state.path.parent.name}-{secrets.token_hex(3)}"
-        record.pod_digest, self._exists = wanted_digest, False
+        record.pod_digest, record.pod_uid, self._newest.exists = wanted_digest, "", False
         self._save()
         try:
             record.pod_uid = await self._host.cluster.create_pod(
                 {**wanted, "metadata": wanted["metadata"] | {"name": record.pod}}
             )
         except ClientError as error:
-            self.trouble = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
+            why = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
+            self.trouble = Trouble(Cause.OTHER, why)
             return False
-        _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.trouble)
-        self._exists, self._held_s = True, time.monotonic()
-        self._look_s = self._placeholder_s = self._slots_freed = 0
-        self._group, self._oom_kills = PodGroup(self._host.cgroup_root, record.pod_uid), 0
+        _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.message)
+        self._newest = _Newest(time.monotonic(), oom_kills=0)
+        self._groups[record.pod] = PodGroup(self._host.cgroup_root, record.pod_uid)
         self._save()
         return True
 
@@ -149,4 +172,5 @@ class PodReconciler:
         for name in list(names):
             await self._host.cluster.delete_pod(name)
             self._record.earlier_pods.remove(name)
+            self._groups.pop(name, None)
             self._save()

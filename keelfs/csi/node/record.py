@@ -61,6 +61,10 @@ class Record(BaseModel):
         """The mount's own directory in a cache on the node or in a claim."""
         return f"mount-{self.owner}"
 
+    def directory_of(self, staged: Staged) -> tuple[str, str]:
+        """The KeelFS volume and the path in it, without a slash at either end."""
+        return self.volume, f"{self.path}/{staged.path}".strip("/")
+
 
 def digest(*values: object) -> str:
     """32 hexadecimal digits that stand for these JSON values."""

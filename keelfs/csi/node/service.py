@@ -76,14 +76,14 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: object) -> csi.NodeGetInfoResponse:
         await self._host.read_settings()
-        labels, keys = self._host.labels, self._topology_keys
+        labels, keys = self._host.labels or {}, self._topology_keys
         segments = {key: labels[key] for key in keys if key in labels}
         topology = csi.Topology(segments=segments or _NOWHERE) if keys else None
         return csi.NodeGetInfoResponse(node_id=self._host.name, accessible_topology=topology)
 
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: object) -> csi.NodeStageVolumeResponse:
         require(request, "volume_id", "staging_target_path", "volume_capability")
-        if not self._host.metadata:
+        if self._host.labels is None:
             await self._host.read_settings()
         wanted, staged = arguments.plan(self._host, request)
         credentials = Credentials.parse(request.secrets)
@@ -268,18 +268,15 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
 def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged) -> None:
     """Options and settings may differ: they can change while a volume is in use, and a restarted kubelet stages it again."""
-
-    def place(mount: Record, volume: Staged) -> tuple[object, ...]:
-        return volume.staging_path, volume.mode, mount.volume, f"{mount.path}/{volume.path}".strip("/")
-
-    if place(record, staged) != place(wanted, asked):
+    is_same_use = (staged.staging_path, staged.mode) == (asked.staging_path, asked.mode)
+    if not is_same_use or record.directory_of(staged) != wanted.directory_of(asked):
         why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
         raise CsiError(StatusCode.ALREADY_EXISTS, why)
 
 
 def _require_same_directory(record: Record, staged: Staged, asked: VolumeAttributes) -> None:
     """The message does not name the other directory, which may be another tenant's."""
-    if (record.volume, f"{record.path}/{staged.path}".strip("/")) != (asked.volume, asked.path):
+    if record.directory_of(staged) != (asked.volume, asked.path):
         why = "this node has mounted another directory under the same volumeHandle; give each PersistentVolume its own handle"
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
@@ -304,6 +301,6 @@ async def _bind(mount: Mount, staged: Staged, path: str) -> None:
     try:
         await mount.bind(staged, path)
     except ClientError as error:
-        where = posixpath.join("/", mount.record.path, staged.path)
-        why = f"cannot bind {where} of the volume {mount.record.volume}: {error}. Check that it is a directory, not a link"
+        volume, where = mount.record.directory_of(staged)
+        why = f"cannot bind /{where} of the volume {volume}: {error}. Check that it is a directory, not a link"
         raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error

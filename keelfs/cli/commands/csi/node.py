@@ -31,8 +31,7 @@ def node(
     metrics: MetricsOption = "",
 ) -> None:
     """Serve the CSI node service, and run a mount pod for each mount of this node."""
-    own_group = control_groups.PodGroup(control_groups.ROOT, pod_uid)
-    own_group.raise_weight()  # on a busy node, the imports would take minutes without it
+    control_groups.PodGroup(control_groups.ROOT, pod_uid).raise_weight()  # on a busy node, the imports would take minutes
 
     from keelfs.csi.api import Api
     from keelfs.csi.node.cluster import Cluster
@@ -48,8 +47,8 @@ def node(
             client = Api.connect("node")
             stack.push_async_callback(client.close)
             cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
-            host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster, own_group=own_group)
-            await stack.enter_async_context(running(host, topology_keys or (), metrics))
+            host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster)
+            await stack.enter_async_context(running(host, topology_keys or (), metrics, pod_uid))
             await until_stopped()
 
     asyncio.run(run())
