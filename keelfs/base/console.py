@@ -5,6 +5,8 @@ NO_COLOR).
 
 Names of files, clients and volumes, and error texts, come from other machines, and a terminal would obey control characters in
 them. So all text for people passes through `plain`; JSON has its own escapes and keeps every byte.
+
+Functions import terminal.py when they first print: a mount and a command with `--json` start sooner without rich.
 """
 
 from __future__ import annotations
@@ -16,31 +18,12 @@ import os
 import shlex
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import typer
-from rich.console import Console
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    Progress,
-    ProgressColumn,
-    TextColumn,
-    TimeRemainingColumn,
-    TransferSpeedColumn,
-)
-from rich.segment import Segments
-from rich.table import Table
-from rich.text import Text
 
 from keelfs.base.printable import plain
-
-#: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
-TABLE_COLUMNS: Final = 10_000
-
-out = Console(highlight=False, soft_wrap=True, emoji=False)
-err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _SECONDS_IN_400_YEARS = 146097 * 86400
@@ -55,6 +38,8 @@ def fail(message: str) -> None:
 def _tell(message: str, style: str | None = None) -> None:
     """Print to stderr. A write error (for example a log on a full disk) does not affect the command."""
     with contextlib.suppress(OSError):
+        from keelfs.base.terminal import err
+
         with err.capture() as text:  # rich keeps what it cannot write, and would write it again with each later message
             err.print(plain(message, keep="\n"), style=style, markup=False)
         err.file.write(text.get())
@@ -83,6 +68,8 @@ def say(message: str) -> None:
 
 def show(message: str) -> None:
     """The command's answer, for people: one line of text."""
+    from keelfs.base.terminal import out
+
     out.print(plain(message), markup=False)
 
 
@@ -103,22 +90,11 @@ def _plain(value: object) -> object:
     raise TypeError(f"cannot write {type(value).__name__} as JSON")
 
 
-def table_width() -> int:
-    """The columns that a table may use."""
-    return out.width if out.is_terminal else TABLE_COLUMNS
-
-
 def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """The command's answer, for people."""
-    table = Table(
-        title=Text(plain(title)) if title else None, title_justify="left", box=None, header_style="bold", pad_edge=False
-    )
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(plain(str(cell))) for cell in row))
-    options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
-    out.print(Segments(out.render(table, options)))
+    from keelfs.base.terminal import print_table
+
+    print_table(title, columns, rows)
 
 
 def emit_fields(fields: Iterable[tuple[str, object]]) -> None:
@@ -176,31 +152,6 @@ def time_text(ns: int) -> str:
 def second_text(seconds: int) -> str:
     """As `time_text`, for whole seconds since the epoch."""
     return time_text(seconds * 10**9).replace(".000000000", "")
-
-
-def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:
-    """A bar on stderr, invisible unless that is a terminal. `description` names the first task to add."""
-    label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)
-    columns = (label, BarColumn(), so_far or TextColumn("{task.completed:.0f}/{task.total:.0f}"), TimeRemainingColumn())
-    return Progress(*columns, console=err, transient=True, disable=not err.is_terminal)
-
-
-@contextlib.contextmanager
-def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
-    """The same for bytes. Gives a function that is called with how many more there are, and how many there will be in all."""
-    with progress(description, DownloadColumn(binary_units=True)) as bar:
-        task = bar.add_task(description, total=total)
-        yield lambda count, size: bar.update(task, advance=count, total=size)
-
-
-@contextlib.contextmanager
-def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """The same with the rate. `total` is None if it is unknown. Any thread may call the function."""
-    bar = progress(description, DownloadColumn(binary_units=True))
-    bar.columns = (*bar.columns, TransferSpeedColumn())
-    with bar:
-        task = bar.add_task(description, total=total)
-        yield lambda count: bar.advance(task, count)
 
 
 def advise_fsck(saved: str, url: str) -> None:

@@ -19,6 +19,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from structlog.typing import EventDict, Processor
@@ -70,7 +71,8 @@ def quiet_library(name: str, *, keep_errors: bool = False) -> None:
 
 def configure_logs(level: str, form: str, path: Path | None) -> None:
     """Log to stderr, or append to `path`. `form` is 'console' or 'json'. ClientError: a bad argument."""
-    import structlog
+    with _hidden("rich"):  # structlog would import it for tracebacks that we do not use, in a tenth of a mount's start
+        import structlog
 
     if level not in LEVELS or form not in ("console", "json"):
         raise ClientError(
@@ -94,6 +96,18 @@ def configure_logs(level: str, form: str, path: Path | None) -> None:
         logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _Lossy(stream))),
     )
     logging.basicConfig(level=logging.WARNING, handlers=[_Forward()], force=True)  # others' libraries are chatty
+
+
+@contextlib.contextmanager
+def _hidden(module: str) -> Iterator[None]:
+    """Meanwhile, a module that is not imported yet seems to be missing."""
+    modules: dict[str, Any] = sys.modules
+    modules.setdefault(module, None)
+    try:
+        yield
+    finally:
+        if modules[module] is None:
+            del modules[module]
 
 
 class _Lossy:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from keelfs.base import console
+from keelfs.base import console, terminal
 from keelfs.base.log import configure_logs, get_logger
 from keelfs.tls.certificates import make_ca
 
@@ -61,7 +61,7 @@ def test_a_command_can_be_pasted() -> None:
 
 def test_progress_takes_any_name() -> None:
     shown = Console(file=io.StringIO(), width=1000)
-    with console.progress(HOSTILE) as bar:
+    with terminal.progress(HOSTILE) as bar:
         bar.add_task("", total=1)
         shown.print(bar.get_renderable())
     assert SAFE in shown.file.getvalue()  # type: ignore[attr-defined]

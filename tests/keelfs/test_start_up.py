@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 #: Administration, certificates and S3 are for those who use them. Of the state machine, a mount has what it applies itself.
 NOT_NEEDED = (
     "grpc",
+    "rich",
     "boto3",
     "cryptography",
     "lmdb",
@@ -21,10 +23,12 @@ NOT_NEEDED = (
 )
 
 
-def test_a_mount_loads_nothing_of_administration_or_of_the_server():
+def test_a_mount_loads_nothing_of_administration_or_of_the_server(tmp_path: Path) -> None:
+    """The command runs up to the point where it would connect."""
     code = (
-        "import sys, keelfs.fuseclient.mount; from keelfs.cli.main import make_app; make_app(['mount']); "
-        f"print([name for name in {NOT_NEEDED} if name in sys.modules])"
+        "import sys, keelfs.fuseclient.mount as mount, keelfs.admin.mounting.holding; from keelfs.cli.main import main; "
+        f"mount.run_mount = lambda *_: print([name for name in {NOT_NEEDED} if name in sys.modules]) or 0; main()"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    words = "mount", "keel://127.0.0.1:1/main", tmp_path
+    done = subprocess.run([sys.executable, "-c", code, *words], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

@@ -12,9 +12,10 @@ import typer
 
 from keelfs.admin.backup import backups
 from keelfs.admin_client import asked
-from keelfs.base.console import byte_progress, command, emit_json, emit_table, say, size_text, time_text
+from keelfs.base.console import command, emit_json, emit_table, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.terminal import byte_progress
 from keelfs.cli.commands.loaded_data import require_data
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl

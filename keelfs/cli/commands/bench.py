@@ -18,9 +18,10 @@ from typing import Annotated, Final, NamedTuple
 
 import typer
 
-from keelfs.base.console import emit_json, emit_table, progress
+from keelfs.base.console import emit_json, emit_table
 from keelfs.base.errors import ClientError
 from keelfs.base.quantity import parse_size
+from keelfs.base.terminal import progress
 
 _PIECE: Final = 1 << 20
 

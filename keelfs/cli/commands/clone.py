@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.base.console import counted, emit_json, progress, say
+from keelfs.base.console import counted, emit_json, say
+from keelfs.base.terminal import progress
 from keelfs.config.target import settings_for
 
 if TYPE_CHECKING:

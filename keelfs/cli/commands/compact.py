@@ -13,10 +13,11 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base.background import Ready
-from keelfs.base.console import command, counted, emit_fields, emit_json, err, fail, say, size_text
+from keelfs.base.console import command, counted, emit_fields, emit_json, fail, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
+from keelfs.base.terminal import err
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.cli.commands.trash import EMPTY_TRASH
 from keelfs.client.volume_url import SCHEME, VolumeUrl

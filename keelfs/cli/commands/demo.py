@@ -22,8 +22,9 @@ import typer
 
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.supervisor import Supervisor
-from keelfs.base.console import out, say, size_text
+from keelfs.base.console import say, size_text
 from keelfs.base.errors import ClientError
+from keelfs.base.terminal import out
 
 _SKIP: Final = {
     ".git",

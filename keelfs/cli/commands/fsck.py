@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keelfs.admin_client import admin, asked
-from keelfs.base.console import byte_progress, emit_json, fail, fail_by_bug, say, show, size_text
+from keelfs.base.console import emit_json, fail, fail_by_bug, say, show, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
+from keelfs.base.terminal import byte_progress
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import is_path, mount_of

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import emit_fields, emit_json, emit_table, progress, size_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
+from keelfs.base.terminal import progress
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of
 from keelfs.objects.volume_settings import VolumeSettings

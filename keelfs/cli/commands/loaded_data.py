@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 import typer
 
 from keelfs.admin_client import admin, asked
-from keelfs.base.console import byte_progress, command, fail, say
+from keelfs.base.console import command, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.terminal import byte_progress
 from keelfs.client.volume_url import VolumeUrl
 
 if TYPE_CHECKING:

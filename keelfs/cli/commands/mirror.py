@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import byte_progress, command, confirm, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_size
+from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
 from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_given

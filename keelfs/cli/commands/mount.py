@@ -259,14 +259,15 @@ def _serving_metrics(
 def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
     """Mount, and return when the mount ends. A restored cluster has another ID than the one in the store's ownership record. If
     the old cluster no longer exists, this first adopts its objects. Raises ClientError."""
-    from keelfs.admin.stores.store_owner import claim_at
-    from keelfs.admin_client import asked
     from keelfs.client.assembly import ForeignObjects
     from keelfs.fuseclient.mount import run_mount
 
     try:
         return run_mount(config, on_ready)
     except ForeignObjects as foreign:
+        from keelfs.admin.stores.store_owner import claim_at  # here: other mounts need no gRPC
+        from keelfs.admin_client import asked
+
         with asked(str(config.url), "") as client:
             try:
                 claim_at(client, client.volume(config.url.volume))

@@ -13,10 +13,11 @@ from typing import Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import age_text, byte_progress, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import place_of

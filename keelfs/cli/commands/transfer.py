@@ -7,10 +7,11 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from keelfs.base.console import counted, emit_fields, emit_json, fail, rate_progress, say, show, size_text
+from keelfs.base.console import counted, emit_fields, emit_json, fail, say, show, size_text
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.part import Part
+from keelfs.base.terminal import rate_progress
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.config.settings import settings
 from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions

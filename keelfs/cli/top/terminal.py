@@ -18,7 +18,7 @@ from rich.console import Group
 from rich.control import Control
 
 from keelfs.admin.node.processes import interrupt
-from keelfs.base.console import out
+from keelfs.base.terminal import out
 from keelfs.cli.top.readings import Reader, Reading
 from keelfs.cli.top.screen import SORT_KEYS, lines_of
 

@@ -8,7 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import advise_fsck, byte_progress, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.console import advise_fsck, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, settings_given
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument

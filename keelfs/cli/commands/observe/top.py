@@ -8,9 +8,10 @@ from typing import Annotated
 
 import typer
 
-from keelfs.base.console import emit_json, out, table_width
+from keelfs.base.console import emit_json
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
+from keelfs.base.terminal import out, table_width
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.cli.top import readings, screen
 from keelfs.cli.top.terminal import LiveView

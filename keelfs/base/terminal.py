@@ -1,0 +1,71 @@
+"""The output that rich draws: the two consoles, tables and progress bars. console.py has the rules for all output."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final
+
+from rich.console import Console
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    ProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
+from rich.segment import Segments
+from rich.table import Table
+from rich.text import Text
+
+from keelfs.base.printable import plain
+
+#: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
+TABLE_COLUMNS: Final = 10_000
+
+out = Console(highlight=False, soft_wrap=True, emoji=False)
+err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
+
+
+def table_width() -> int:
+    """The columns that a table may use."""
+    return out.width if out.is_terminal else TABLE_COLUMNS
+
+
+def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    table = Table(
+        title=Text(plain(title)) if title else None, title_justify="left", box=None, header_style="bold", pad_edge=False
+    )
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    for row in rows:
+        table.add_row(*(Text(plain(str(cell))) for cell in row))
+    options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
+    out.print(Segments(out.render(table, options)))
+
+
+def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:
+    """A bar on stderr, invisible unless that is a terminal. `description` names the first task to add."""
+    label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)
+    columns = (label, BarColumn(), so_far or TextColumn("{task.completed:.0f}/{task.total:.0f}"), TimeRemainingColumn())
+    return Progress(*columns, console=err, transient=True, disable=not err.is_terminal)
+
+
+@contextlib.contextmanager
+def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
+    """The same for bytes. Gives a function that is called with how many more there are, and how many there will be in all."""
+    with progress(description, DownloadColumn(binary_units=True)) as bar:
+        task = bar.add_task(description, total=total)
+        yield lambda count, size: bar.update(task, advance=count, total=size)
+
+
+@contextlib.contextmanager
+def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """The same with the rate. `total` is None if it is unknown. Any thread may call the function."""
+    bar = progress(description, DownloadColumn(binary_units=True))
+    bar.columns = (*bar.columns, TransferSpeedColumn())
+    with bar:
+        task = bar.add_task(description, total=total)
+        yield lambda count: bar.advance(task, count)
