@@ -18,7 +18,7 @@ from tests.kubernetes.harness.containers import KEELFS_NEXT, WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 _NODE: Final = "node2"
 _PLACEHOLDERS: Final = "app.kubernetes.io/component=placeholder"
@@ -238,8 +238,12 @@ def test_a_mount_that_runs_out_of_memory_says_so(release: Release, namespace: Na
 
 
 def test_a_new_claim_delays_its_pod_by_at_most_two_seconds(release: Release, namespace: Namespace) -> None:
-    def start_s(name: str, claim: str) -> float:
+    """The kubelet looks at its containers once a second, and the end of the last pod marks such a moment. So the pods start at
+    five even offsets from it. Otherwise all would be rounded alike, and the medians would differ by whole seconds."""
+
+    def start_s(name: str, claim: str, offset_s: float) -> float:
         _await_quiet(release)
+        let_pass(offset_s, "the kubelet's period goes on")
         began_s = time.monotonic()
         if claim:
             namespace.claim(claim)
@@ -254,6 +258,6 @@ def test_a_new_claim_delays_its_pod_by_at_most_two_seconds(release: Release, nam
         namespace.delete("pod", name)
         return took_s
 
-    plain_s, mounted_s = ([start_s(f"p{kind}{n}", kind and f"{kind}{n}") for n in range(5)] for kind in ("", "data"))
+    plain_s, mounted_s = ([start_s(f"p{kind}{n}", kind and f"{kind}{n}", n / 5) for n in range(5)] for kind in ("", "data"))
     print(f"seconds until a pod is ready: {plain_s} without a volume, {mounted_s} with a new claim")
     assert statistics.median(mounted_s) <= statistics.median(plain_s) + 2
