@@ -220,6 +220,7 @@ def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home:
 
 @pytest.mark.soak
 def test_a_grant_that_squashes_users_works_for_all_of_them(scene: Scene) -> None:
+    scene.directory.chmod(0o755)  # the other user walks through it
     os.chown(scene.shared / "a", 500, 500)
     (scene.shared / "a").chmod(0o700)
     scene.grant(scene.name, "--as", "500:500", "--replace")
