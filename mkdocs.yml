@@ -130,6 +130,7 @@ nav:
           - ARCHITECTURE.md
           - internals/raft.md
           - internals/takeover.md
+          - internals/snapshots.md
           - internals/invariants.md
           - internals/decisions/README.md
           - PLAN.md

@@ -44,9 +44,13 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
         op = e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False)
         return world.apply(e.Item(world.session, 0, 0, op))[0].errno
 
+    refusals = []
     for turn in range(12):
         assert not write(turn)  # overwriting does not grow the file, so no quota refuses it
-        numbers.append(world.do(e.CreateSnapshot(top.ino, b"%d" % turn, ROOT)).first)
+        created = world.do(e.CreateSnapshot(top.ino, b"%d" % turn, ROOT))
+        numbers.append(created.first)
+        refusals.append(created.errno)
+    assert refusals == [0] * 8 + [errno.EDQUOT] * 4  # the file, four versions in the budget, and three in the quota
     assert invariants.check(world.txn) == []
     more = e.CommitSlices(file.ino, (e.NewSlice(1, 0, first + 50, size, 0, size, b""),), 0, False)
     assert world.apply(e.Item(world.session, 0, 0, more))[0].errno == errno.EDQUOT

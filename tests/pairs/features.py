@@ -558,6 +558,21 @@ def s3_gateway(place: Place) -> Check:
     return check
 
 
+def parts(place: Place) -> Check:
+    """The place is exported in two parts, and imported beside it in two. Only regular files arrive."""
+    bucket, copy = place.stage.lake.url(f"{place.number}/"), f"{place.name}.parts"
+    files = {path.relative_to(place.here): path.read_bytes() for path in place.here.rglob("*") if path.is_file()}
+    for command in (("export", place.here, bucket), ("import", "--copy", bucket, place.here.parent / copy)):
+        for part in ("1/2", "0/2"):
+            place.stage.run(*command, "--part", part, codes=(0, 3))  # a whiteout cannot be exported
+
+    def check(place: Place) -> None:
+        top = place.there.parent / copy
+        assert {path.relative_to(top): path.read_bytes() for path in top.rglob("*") if path.is_file()} == files
+
+    return check
+
+
 def compaction(place: Place) -> Check:
     for number in range(10):
         place.write(number * 6000, os.urandom(5000))
@@ -641,6 +656,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     access_list_through_pyfuse3,  # nor do these
     store_limits,
     snapshots,
+    parts,
 )
 
 #: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.

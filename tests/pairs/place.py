@@ -75,13 +75,17 @@ class Stage:
         return self.cluster.mount("libfuse", "--driver", "pyfuse3") / self.directory
 
     @functools.cached_property
+    def lake(self) -> Lake:
+        """A bucket for foreign objects."""
+        port = start_moto(self._servers.enter_context(Processes(self.cluster.home)))
+        return self._servers.enter_context(contextlib.closing(Lake(port)))
+
+    @functools.cached_property
     def imported(self) -> Path:
         """On the first mount, a file that is read in place, unless the volume is encrypted. It begins with FIRST_CONTENTS."""
-        port = start_moto(self._servers.enter_context(Processes(self.cluster.home)))
-        with contextlib.closing(Lake(port)) as lake:
-            lake.put("object", FIRST_CONTENTS * 60)
-        self.run("volume", "set", self.cluster.url, "--add-source", lake.url())
-        report = self.json("import", lake.url(), self.tops[0] / "imported")
+        self.lake.put("source/object", FIRST_CONTENTS * 60)
+        self.run("volume", "set", self.cluster.url, "--add-source", self.lake.url("source/"))
+        report = self.json("import", self.lake.url("source/"), self.tops[0] / "imported")
         assert report["in_place"]["files"] == ("KEELFS_KEY_FILE" not in self.cluster.env)
         return self.tops[0] / "imported" / "object"
 

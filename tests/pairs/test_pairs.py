@@ -1,7 +1,7 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
 `make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway,
-of the pyfuse3 driver and of snapshots.
+of the pyfuse3 driver, of snapshots and of jobs in parts.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from tests.pairs.features import (
     Check,
     Feature,
     access_list_through_pyfuse3,
+    parts,
     s3_gateway,
     seen,
     seen_in_snapshots,
@@ -32,7 +33,7 @@ from tests.pairs.features import (
 from tests.pairs.place import Place, Stage
 from tests.waiting import wait_for
 
-_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots})
+_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, parts})
 
 
 def pairs() -> Iterator[ParameterSet]:
@@ -82,6 +83,8 @@ def use_all(stage: Stage) -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
     for feature in FEATURES:
+        if feature is parts:  # its processes have ended, and have left only plain files
+            continue
         place = stage.place(f"in-use-{feature.__name__}")
         stage.held.enter_context(place.held)
         used.append((place, feature(place)))

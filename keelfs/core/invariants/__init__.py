@@ -74,8 +74,8 @@ RULES: Final[dict[int, str]] = {
     44: "No volume is in quarantine.",
     48: "Removal records agree with their inodes, and budgets and their queues with the records.",
     49: "Names, ages and heads of snapshots agree with their records, and the space of each equals a recount of its versions.",
-    50: "A saved version has a snapshot, a history with a saved inode, and a key in the list of cha"
-    "nges; a listed key has a version.",
+    50: "A saved version has a snapshot, a history with a saved inode, and a key in the list of changes; "
+    "a listed key has a version.",
 }
 
 GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (

@@ -1,4 +1,4 @@
-"""create_snapshot, delete_snapshot, hold_snapshot. Result: first = the snapshot's number, inode = its directory, if that exists.
+"""Creates, deletes and holds snapshots. Result: first = the snapshot's number, inode = its directory, if that exists.
 
 Creating writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry. Deleting
 makes it invisible at once; Sweep then frees what only it has kept. A snapshot outlives its directory.
@@ -34,7 +34,7 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 
 
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
-    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond DIRECTORY_MAX or VOLUME_MAX."""
+    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond DIRECTORY_MAX or VOLUME_MAX, and beyond a quota."""
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period)):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
@@ -50,6 +50,10 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     if scope is Scope.USER:
         _require_room(txn, inode)
     payers = ctx.accounting.limited_above(inode.volume, inode.ino) if scope is Scope.USER else ()
+    for payer in payers:
+        if ctx.accounting.is_overdrawn(payer):  # overwriting is never refused, so further snapshots could keep any amount
+            why = f"snapshots and removed files exceed the quota of directory {keys.number_at(payer)}; delete a snapshot"
+            raise FsError(errno.EDQUOT, why)
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns

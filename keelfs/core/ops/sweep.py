@@ -1,5 +1,5 @@
-"""sweep: one step of background deletion: deleted snapshots, the rest of removed trees (tree_removal.py), expired hours of the trash, and the
-trash itself if it was switched off and is empty.
+"""sweep: one step of background deletion: deleted snapshots, the rest of removed trees (tree_removal.py), expired hours of
+the trash, and the trash itself if it was switched off and is empty.
 
 Or it evicts the entries of the trash that the leader names.
 

@@ -1,8 +1,8 @@
 """The records of snapshots: finds them by slot, name and age, and counts the space that they keep.
 
-A snapshot's *number* is the version of the entry that created it, followed by its *slot*. So numbers order snapshots by age, and
-can be compared with the versions of inodes. The slot is the short form that fits into inode numbers (namespace.py). A volume
-uses its slots in turn, so that a mount has long forgotten a deleted snapshot when its slot is used again.
+A snapshot's *number* is the version of the entry that created it, followed by its *slot*. So numbers order snapshots by age,
+and can be compared with the versions of inodes. The slot is the short form that fits into inode numbers (namespace.py). A
+volume uses its slots in turn, so that a mount has long forgotten a deleted snapshot when its slot is used again.
 """
 
 from __future__ import annotations

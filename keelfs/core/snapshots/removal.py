@@ -42,11 +42,10 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
     prefix = keys.changes(number)
     page = [key for key, _ in islice(txn.scan(prefix, prefix + after), limit // _KEY_WORK + 1)]
     done = 0
-    for done, noted in enumerate(page, 1):
-        txn.delete(noted)
-        removal.pass_on(noted[len(prefix) :])
-        if removal.work >= limit:
-            break
+    while done < len(page) and removal.work < limit:
+        txn.delete(page[done])
+        removal.pass_on(page[done][len(prefix) :])
+        done += 1
     removal.settle()
     # Changes may save further versions until their inode's turn has come. So the work ends with an empty scan from the start.
     if page or after:

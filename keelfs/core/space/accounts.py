@@ -429,6 +429,15 @@ class UsageAccounting:
         weight, limits = self._weight(inode), [(key, one.limits) for key in accounts if (one := self._by_key(key)) is not None]
         return all(one is None or budgets.takes(budgets.of_account(self._txn, key), one, weight) for key, one in limits)
 
+    def is_overdrawn(self, key: bytes) -> bool:
+        """Whether what a directory's orphans and snapshots keep takes it beyond its quota."""
+        account = self._by_key(key)
+        if account is None or account.limits is None:
+            return False
+        over = budgets.overhang(budgets.of_account(self._txn, key), account.limits)
+        total = budgets.plus(Usage(account.bytes, account.files + account.dirs), over)
+        return any(map(min, over, budgets.excess(total, account.limits.quota)))
+
     def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
         """The inode has become an entry of the trash. Returns it changed."""
         budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
