@@ -45,7 +45,7 @@ def managed(kubernetes: Kubernetes, release: Release) -> Iterator[Release]:
     release.namespace.claim("gateway")  # gives a directory that anybody may write
     claim = release.namespace.wait("persistentvolumeclaim", "gateway", lambda found: found["spec"].get("volumeName"))
     directory = f"claims/{claim['spec']['volumeName']}"
-    keys = guide[1].replace("$SECRET", _SECRET).replace('directory = "analytics"', f'directory = "{directory}"')
+    keys = guide[1].replace("$SECRET", _SECRET).replace("$DIRECTORY", directory)
     release.namespace.apply(
         _object("Secret", "keelfs-gateway", stringData={"keys.toml": keys}),
         _object("ConfigMap", "authorities", data={"ca.crt": authority}),
