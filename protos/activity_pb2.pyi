@@ -148,6 +148,7 @@ class Directory(_message.Message):
     INODES_PER_S_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     ino: _builtins.int
     path: _builtins.bytes
@@ -161,6 +162,8 @@ class Directory(_message.Message):
     """of everything below it"""
     persistent_volume: _builtins.str
     """of Kubernetes, that it belongs to, if any"""
+    claim: _builtins.str
+    """NAMESPACE/NAME of the claim for which that was created, if known"""
     def __init__(
         self,
         *,
@@ -173,10 +176,11 @@ class Directory(_message.Message):
         inodes_per_s: _builtins.float = ...,
         bytes: _builtins.int = ...,
         persistent_volume: _builtins.str = ...,
+        claim: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_per_s", b"bytes_per_s", "changes_per_s", b"changes_per_s", "ino", b"ino", "inodes_per_s", b"inodes_per_s", "mounts", b"mounts", "path", b"path", "persistent_volume", b"persistent_volume", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_per_s", b"bytes_per_s", "changes_per_s", b"changes_per_s", "claim", b"claim", "ino", b"ino", "inodes_per_s", b"inodes_per_s", "mounts", b"mounts", "path", b"path", "persistent_volume", b"persistent_volume", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -324,6 +328,7 @@ class Mount(_message.Message):
     CACHE_BYTES_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_OUT_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_FULL_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     client: _builtins.str
     identity: _builtins.str
@@ -354,6 +359,8 @@ class Mount(_message.Message):
     cache_bytes: _builtins.int
     cache_disks_out: _builtins.int
     cache_disks_full: _builtins.int
+    claim: _builtins.str
+    """as in Directory, if the top directory of one is mounted"""
     @_builtins.property
     def all(self) -> Global___Rate: ...
     @_builtins.property
@@ -399,10 +406,11 @@ class Mount(_message.Message):
         cache_bytes: _builtins.int = ...,
         cache_disks_out: _builtins.int = ...,
         cache_disks_full: _builtins.int = ...,
+        claim: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio", "all", b"all", "cache_hit_ratio", b"cache_hit_ratio", "meta", b"meta", "store", b"store"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio", "all", b"all", "cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hit_ratio", b"cache_hit_ratio", "client", b"client", "connected", b"connected", "cpu_ratio", b"cpu_ratio", "directories_leased", b"directories_leased", "dirty_bytes", b"dirty_bytes", "errors_per_s", b"errors_per_s", "hints", b"hints", "host", b"host", "identity", b"identity", "journal_changes", b"journal_changes", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "open_files", b"open_files", "operations", b"operations", "read_bytes_per_s", b"read_bytes_per_s", "reports", b"reports", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "session", b"session", "silent_ms", b"silent_ms", "store", b"store", "store_errors_per_s", b"store_errors_per_s", "uptime_ms", b"uptime_ms", "version", b"version", "volume", b"volume", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio", "all", b"all", "cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hit_ratio", b"cache_hit_ratio", "claim", b"claim", "client", b"client", "connected", b"connected", "cpu_ratio", b"cpu_ratio", "directories_leased", b"directories_leased", "dirty_bytes", b"dirty_bytes", "errors_per_s", b"errors_per_s", "hints", b"hints", "host", b"host", "identity", b"identity", "journal_changes", b"journal_changes", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "open_files", b"open_files", "operations", b"operations", "read_bytes_per_s", b"read_bytes_per_s", "reports", b"reports", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "session", b"session", "silent_ms", b"silent_ms", "store", b"store", "store_errors_per_s", b"store_errors_per_s", "uptime_ms", b"uptime_ms", "version", b"version", "volume", b"volume", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cache_hit_ratio: _TypeAlias = _typing.Literal["cache_hit_ratio"]  # noqa: Y015
     _WhichOneofArgType__cache_hit_ratio: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio"]  # noqa: Y015

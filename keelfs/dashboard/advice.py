@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.admin.node.cluster_view import ClusterView, Level, judge, of_mirror
 from keelfs.protos import changelog_pb2
+
+#: The causes of hints that only give advice: nothing fails, and nothing will.
+HARMLESS: Final = frozenset({"contended-directory", "recall-slow", "mount-cpu-bound", "other-version", "statistics-off"})
 
 
 class Health(NamedTuple):
@@ -31,7 +34,7 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
     return Health(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
 
 
-def overall(servers: Health, problems: Sequence[str], unread: Mapping[str, str]) -> Health:
+def overall(servers: Health, problems: Sequence[str], unread: Mapping[str, str], *, has_hints: bool = False) -> Health:
     """Healthy only if every source was read, and none has a problem.
 
     `problems`: of all sources but the servers' own health, as sentences, the worst first. `unread`: sources, and why.
@@ -45,7 +48,7 @@ def overall(servers: Health, problems: Sequence[str], unread: Mapping[str, str])
         return Health(Level.DEGRADED.value, f"The servers work, but there {count}{more}.", problems[0], (*problems[1:], *gaps))
     if gaps:
         return Health("unknown", "The servers work, but problems may be hidden.", gaps[0], gaps[1:])
-    return servers
+    return servers._replace(advice="Nothing is urgent. See the hints below.") if has_hints else servers
 
 
 def silence(why: str) -> Health:

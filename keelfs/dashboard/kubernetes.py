@@ -27,7 +27,7 @@ ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
 #: A write fails before the last byte is used, so a limit counts as reached with less room than this, and than 1%.
 _ROOM_BYTES: Final = 64 << 20
-_MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*")  # how the leader begins a hint about one
+_MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*( of claim \S+)?")  # how the leader begins a hint about one
 _PATIENCE_S: Final = 0.7  # of the other pages, which must not wait for a slow Kubernetes
 _LIMITS_S: Final = 3.0  # the page must also work while the servers are away
 
@@ -61,7 +61,7 @@ class Known:
         return row.label if row else ""
 
     def hints(self, given: Iterable[pb.Hint]) -> list[pb.Hint]:
-        """With claims in place of PersistentVolumes and mount pods, and without those that a finding repeats."""
+        """With claims also where the servers know none, as for static volumes. Without hints that a finding repeats."""
         told = []
         for hint in given:
             text, claim = hint.text, self.claim(hint)

@@ -51,7 +51,7 @@ async def overview(visit: Visit) -> Shown:
     findings, hints = cluster.findings, [] if isinstance(activity, ClientError) else cluster.hints(activity.hints)
     problems = [
         *(one.summary for one in findings),
-        *(one.text for one in hints),
+        *(one.text for one in hints if one.cause not in advice.HARMLESS),
         *(advice.sentence(one.text) for one in (() if isinstance(view, ClientError) else view.warnings)),
     ]
     sources = {"the mounts' activity": activity, "the mirror's state": mirror}
@@ -59,7 +59,7 @@ async def overview(visit: Visit) -> Shown:
     if stale := next((one.stale for one in visit.used if one.stale), ""):
         unread["the newest figures"] = stale
     return {
-        "health": advice.overall(health, problems, unread),
+        "health": advice.overall(health, problems, unread, has_hints=bool(hints)),
         "view": view,
         "activity": activity,
         "slow": slow,

@@ -13,6 +13,7 @@ from keelfs import __version__
 from keelfs.base.console import age_text, duration_text, rate_text, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.printable import plain
+from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.csi.view.survey import TABLES
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
@@ -66,5 +67,5 @@ def environment() -> jinja2.Environment:
     )
     made.filters.update(_FILTERS)
     made.tests["failed"] = lambda value: isinstance(value, ClientError)
-    made.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING, TABLES=TABLES)
+    made.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING, TABLES=TABLES, NEARLY_FULL=NEARLY_FULL)
     return made

@@ -1,4 +1,4 @@
-"""Finds the PersistentVolume of Kubernetes that a directory belongs to, so that views can name what users know.
+"""Finds the claim of Kubernetes that a directory belongs to, so that views can name what users know.
 
 The CSI controller marks the directory of each claim. Root in a mount can change a mark, so it serves only for display.
 """
@@ -8,28 +8,44 @@ from __future__ import annotations
 import contextlib
 import re
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 
-MARK: Final = b"trusted.keelfs.claim"  # as in keelfs/csi/controller/catalog.py
-_NAME: Final = re.compile(rb"[a-z0-9][a-z0-9-]{0,62}")
+#: On a claim's directory: the name of its PersistentVolume, which is also that of its entry in the controller's catalog.
+MARK: Final = b"trusted.keelfs.claim"
+#: Beside it: NAMESPACE/NAME of the claim for which it was created. Directories from version 0.2 lack it.
+CLAIM_NAME: Final = b"trusted.keelfs.claim-name"
+_NAME: Final = rb"[a-z0-9][a-z0-9-]{0,62}"
+_FORMS: Final = {MARK: re.compile(_NAME), CLAIM_NAME: re.compile(_NAME + rb"/[a-z0-9][a-z0-9.-]{0,252}")}
 _LEVELS_MAX: Final = 64
 
 
-def marked(txn: ReadTxn, directory: int) -> str:
-    """The name of the PersistentVolume whose top directory this is; "" if there is none."""
-    mark = txn.get(keys.xattr(directory, MARK)) or b""
-    return mark.decode() if _NAME.fullmatch(mark) else ""
+class Mark(NamedTuple):
+    """What is unknown is ""."""
+
+    persistent_volume: str = ""
+    claim: str = ""  # NAMESPACE/NAME
 
 
-def containing(txn: ReadTxn, directory: int) -> str:
-    """The same for any directory of a PersistentVolume. Claims do not nest, so a mark inside one is a copy."""
-    found = ""
+def marked(txn: ReadTxn, directory: int) -> Mark:
+    """Of the top directory of a claim; empty for any other."""
+
+    def read(name: bytes) -> str:
+        value = txn.get(keys.xattr(directory, name)) or b""
+        return value.decode() if _FORMS[name].fullmatch(value) else ""
+
+    return Mark(volume, read(CLAIM_NAME)) if (volume := read(MARK)) else Mark()
+
+
+def containing(txn: ReadTxn, directory: int) -> Mark:
+    """The same for any directory of a claim. Claims do not nest, so a mark inside one is a copy."""
+    found = Mark()
     with contextlib.suppress(CorruptState):  # it is gone, or damaged
         for ino, _ in islice(quotas.above(txn, directory), _LEVELS_MAX):
-            found = marked(txn, ino) or found
+            if (mark := marked(txn, ino)).persistent_volume:
+                found = mark
     return found

@@ -17,7 +17,7 @@ from keelfs.core.access.grant import Role
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
-from keelfs.core.space.quotas import in_use
+from keelfs.core.space.quotas import NEARLY_FULL, in_use
 from keelfs.metaserver.activity import claims, directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
@@ -25,7 +25,7 @@ from keelfs.metaserver.admin import hints
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.hints import Seen
-from keelfs.metaserver.background.limit_survey import NEARLY_FULL, TOLD_MAX, capacity_ratio, hard_ratio
+from keelfs.metaserver.background.limit_survey import TOLD_MAX, capacity_ratio, hard_ratio
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
@@ -135,7 +135,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
                 if (held := directories.account(self._txn, ino)) is None:
                     continue  # removed
                 row = listed.add(volume=self._volume_name(volumes[ino]), ino=ino, bytes=held.bytes)
-                row.persistent_volume = claims.containing(self._txn, ino)
+                row.persistent_volume, row.claim = claims.containing(self._txn, ino)
                 if (busy := changes.get(ino)) is not None:
                     row.changes_per_s, row.mounts = busy.changes / span_s, busy.mounts
                 if (growth := grown.get(ino)) is not None:
@@ -159,7 +159,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         for quota, name in quotas:
             is_directory = quota.kind == QUOTA_DIRECTORY
             paths = await self._paths([quota.number] if shows_names and is_directory else [])
-            mark = claims.marked(self._txn, quota.number) if is_directory else ""
+            mark = claims.marked(self._txn, quota.number) if is_directory else claims.Mark()
             found.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
         return found
 
@@ -181,7 +181,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             if held is not None and held.limits is not None and hard_ratio(held) >= NEARLY_FULL:
                 row = reply.limits.add(volume=self._volume_name(number), bytes=held.bytes, inodes=held.files + held.dirs)
                 row.bytes_max, row.inodes_max = held.limits.bytes, held.limits.inodes_max
-                row.path, row.persistent_volume = paths.get(ino, b""), claims.marked(self._txn, ino)
+                row.path, row.persistent_volume = paths.get(ino, b""), claims.marked(self._txn, ino).persistent_volume
         return reply
 
     async def _paths(self, inodes: Sequence[int]) -> dict[int, bytes]:
@@ -215,7 +215,8 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         now_s, version, ttl_s = self._resources.clock(), __version__, leader_state.sessions.ttl_s
         sessions = [one for one in leader_state.streams.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
         async for one in paced(sessions):
-            yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s)
+            claim = claims.marked(self._txn, one.root).claim
+            yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s, claim)
 
     def _described(self, leader_state: LeaderState, seen: Seen, *, with_operations: bool) -> pb.Mount:
         session, recent, volume = seen.session, seen.recent, self._volume_name(seen.session.volume)
@@ -227,6 +228,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             client=session.client,
             identity=session.identity,
             volume=volume,
+            claim=seen.claim,
             connected=session.stream is not None,
             silent_ms=int(seen.silent_s * 1000),
             open_files=leader_state.tables.open_files.count_of_session(session.id),

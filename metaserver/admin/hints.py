@@ -9,8 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
+from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.metaserver.activity.claims import Mark
 from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, Moment, Sums, mean_s
-from keelfs.metaserver.background.limit_survey import NEARLY_FULL, Fullest
+from keelfs.metaserver.background.limit_survey import Fullest
 from keelfs.metaserver.lease.table import SLOW_RECALL_S
 from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.metaserver.session.sessions import LiveSession
@@ -35,6 +37,7 @@ class Seen(NamedTuple):
     now_s: float
     version: str
     ttl_s: float
+    claim: str = ""  # of Kubernetes
 
     @property
     def silent_s(self) -> float:
@@ -43,7 +46,8 @@ class Seen(NamedTuple):
     @property
     def name(self) -> str:
         moment = self.moment
-        return f"{moment.host}:{moment.mountpoint}" if moment.host else self.session.client[:TEXT_CHARS_MAX]
+        place = f"{moment.host}:{moment.mountpoint}" if moment.host else self.session.client[:TEXT_CHARS_MAX]
+        return f"{place} of claim {self.claim}" if self.claim else place
 
 
 class Leader(NamedTuple):
@@ -244,6 +248,8 @@ def _directory(ino: int, path: bytes) -> str:
 
 
 def _home(one: Directory) -> str:
+    if one.claim:
+        return f"claim {one.claim}"
     return f"PersistentVolume {one.persistent_volume}" if one.persistent_volume else f"volume {one.volume}"
 
 
@@ -268,13 +274,16 @@ def about_capacity(volume: str, ratio: float) -> Hint:
     return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
 
 
-def about_quota(volume: str, fullest: Fullest, path: bytes, persistent_volume: str) -> Hint:
-    """`persistent_volume`: of Kubernetes, if the quota is its size."""
-    ratio, kind, number = fullest
+def about_quota(volume: str, fullest: Fullest, path: bytes, mark: Mark) -> Hint:
+    """`mark`: of the claim of Kubernetes whose size the quota is, if any."""
+    (ratio, kind, number), (persistent_volume, claim) = fullest, mark
     who = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
     text = f"The {who} in volume {volume} uses {ratio:.0%} of its quota."
     advice = "Delete files, or raise the limit with `keelfs quota set`."
-    if persistent_volume:
+    if claim:
+        text = f"The claim {claim} is {ratio:.0%} full."
+        advice = "Delete files, or raise its storage request with `kubectl -n {} edit pvc {}`.".format(*claim.split("/"))
+    elif persistent_volume:
         text = f"The PersistentVolume {persistent_volume} is {ratio:.0%} full."
         advice = f"Delete files, or raise the storage request of the claim that `kubectl get pv {persistent_volume}` names."
     return Hint(

@@ -18,6 +18,7 @@ from keelfs.core.cluster import formats, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.tree import inode_creation
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity import claims
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.data.store_watch import lost_text
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -200,6 +201,7 @@ async def sessions(
             identity=session.identity,
             client=session.client,
             volume=names.get(session.volume, str(session.volume)),
+            claim=claims.marked(txn, session.root).claim,
             connected=session.stream is not None,
             silent_ms=int(leader_state.sessions.silent_s(session) * 1000),
             open_files=leader_state.tables.open_files.count_of_session(session.id),

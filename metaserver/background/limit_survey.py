@@ -23,6 +23,7 @@ from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.core.space import quotas
+from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica import quota_accounts
@@ -32,7 +33,6 @@ from keelfs.protos import admin_pb2
 INTERVAL_S: Final = 20.0
 REST: Final = 50  # the pause, as a multiple of the last survey's duration
 TOLD_MAX: Final = 1000
-NEARLY_FULL: Final = 0.9
 _LEVELS_MAX: Final = 16  # a quota that is deeper in a removed tree still counts
 
 _log = get_logger(__name__)

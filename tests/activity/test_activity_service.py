@@ -13,8 +13,7 @@ from keelfs import __version__
 from keelfs.admin.node import certificate_use
 from keelfs.core.access.grant import Role
 from keelfs.core.model import Session
-from keelfs.csi.controller import catalog
-from keelfs.metaserver.activity import history
+from keelfs.metaserver.activity import claims, history
 from keelfs.metaserver.activity.mount_reports import Moment, Sums
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import limit_survey
@@ -167,7 +166,7 @@ async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_
         claim, plain, roomier = [await mkdir(peer, name) for name in (b"secret-claim", b"secret-plain", b"roomier")]
         inner = await mkdir(peer, b"inner", claim)
         for ino, mark in ((claim, b"pvc-1"), (inner, b"copied"), (plain, b"`rm -r`")):
-            await peer.change(setxattr=meta_pb2.SetXattr(ino=ino, name=catalog.MARK, value=mark))
+            await peer.change(setxattr=meta_pb2.SetXattr(ino=ino, name=claims.MARK, value=mark))
         for number in range(9):
             await peer.create(b"%d" % number, inner)
             await peer.create(b"%d" % number, roomier)
@@ -186,6 +185,24 @@ async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_
     told = [(one.path, one.persistent_volume, one.bytes_max or one.inodes_max) for one in hidden.limits]
     assert told == [(b"/", "", 26), (b"", "pvc-1", 10), (b"", "", 1_100_000)]
     assert [one.path for one in raised.limits] == [b"/", b"/secret-plain"]
+
+
+@pytest.mark.parametrize(("name", "is_valid"), [("team/data", True), ("team/data; rm -r", False)])
+async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_valid):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.make_volume("k8s")
+        top = await harness.peer(volume="k8s")
+        claim = await mkdir(top, b"claim")
+        for key, value in ((claims.MARK, b"pvc-1"), (claims.CLAIM_NAME, name.encode())):
+            await top.change(setxattr=meta_pb2.SetXattr(ino=claim, name=key, value=value))
+        await (await harness.peer(volume="k8s", subdir=b"claim")).create(b"file", claim)
+        await call.ok("Admin.SetQuota", whose={"volume": "k8s", "number": claim}, inodes=1)
+        await harness.server.leader_state.background.limit_survey.look()
+        seen, found = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
+    (hint,) = about(seen, "quota-nearly-full")
+    assert hint.text == f"The {'claim team/data' if is_valid else 'PersistentVolume pvc-1'} is 100% full."
+    assert ("`kubectl -n team edit pvc data`" in hint.advice) == is_valid
+    assert [one.claim for one in found.mounts] == [one.claim for one in seen.hot if one.claim] == [name] * is_valid
 
 
 async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):

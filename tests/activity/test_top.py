@@ -60,6 +60,13 @@ def test_the_view_fits_and_obeys_no_name(width: int, height: int) -> None:
         assert re.search("MOUNTS.*cache", text), "the column by which the mounts are sorted stays"
 
 
+def test_claims_are_named() -> None:
+    seen = pb.OverviewReply(hot=[pb.Directory(volume="v", ino=7, claim="team/data")])
+    mounts = pb.MountsReply(mounts=[pb.Mount(host="pod", mountpoint="/mnt", claim="team/data")])
+    lines = screen.lines_of(busy_reading()._replace(overview=seen, mounts=mounts), "", "hits", 200, None)
+    assert [line.plain.split("  ")[0] for line in lines if "team" in line] == ["team/data (v:inode 7)", "team/data (pod:/mnt)"]
+
+
 def test_the_json_and_the_causes_are_documented() -> None:
     facts = readings.describe(busy_reading())
     parts = (facts, facts["at_mounts"][0], facts["hot"][0], facts["mounts"][0], facts["hints"][0], hints.CAUSES)

@@ -17,6 +17,7 @@ from keelfs.csi.controller.tree import Tree
 from keelfs.csi.parameters import VolumeAttributes, quantity
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.serving import Mode
+from keelfs.metaserver.activity import claims
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import csi_pb2 as csi
@@ -44,6 +45,16 @@ async def test_a_new_directory_has_its_owner_mode_and_exact_quota(scene: Scene) 
     assert (grown.capacity_bytes, grown.node_expansion_required) == (2**63 - 1, False)
     assert await scene.fill(f"{path}/c", MIB) == 0
     assert (await scene.root.change(mkdir=pb.MkDir(parent=found.ino, name=b"fourth"))).errno == errno.EDQUOT
+
+
+async def test_the_servers_know_the_claim_of_a_directory_and_a_clone_does_not_keep_it(scene: Scene) -> None:
+    made = await scene.create("pvc-a")
+    await scene.create("pvc-b", {names.CLAIM_NAME: "copy.1"}, **source(made.volume_id))
+    await scene.create("pvc-c", {names.CLAIM_NAME: None}, **source(made.volume_id))
+    mounts = [await scene.site.admin.peer(subdir=b"k8s/pvc-" + name) for name in (b"a", b"b", b"c")]
+    async with scene.site.admin.admin_stub() as stub:
+        told = {one.session: one.claim for one in (await stub.Status(admin_pb2.StatusRequest())).sessions}
+    assert [told[one.attached.session] for one in mounts] == ["team/data", "team/copy.1", ""]
 
 
 async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) -> None:
@@ -171,7 +182,7 @@ async def test_a_symbolic_link_in_the_path_is_not_followed(scene: Scene) -> None
         await scene.create("pvc-a", {"pathPattern": "${pvc.namespace}/${pvc.name}"})
 
 
-@pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", catalog.MARK), ("k8s/.csi/volumes/pvc-a", catalog.MADE)])
+@pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", claims.MARK), ("k8s/.csi/volumes/pvc-a", catalog.MADE)])
 async def test_a_claim_is_recognized_after_a_pod_has_changed_its_mark_or_a_backup_its_inode(
     scene: Scene, path: str, note: bytes
 ) -> None:

@@ -15,6 +15,7 @@ from keelfs.csi.view.rules import RECENT_S, RULES
 from keelfs.csi.view.survey import Records, Survey
 from keelfs.dashboard import kubernetes
 from keelfs.dashboard.kubernetes import Known, limit_of
+from keelfs.metaserver.activity.claims import Mark
 from keelfs.metaserver.activity.mount_reports import Moment, Sums
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background.limit_survey import Fullest
@@ -235,13 +236,13 @@ def test_other_pages_name_claims_and_repeat_no_finding():
         hints.Seen(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), Sums(), 0, "", 0),
     )
     given = [
-        *hints.about_mounts([hints.Finding(rule, 3, seen)], str),
+        *hints.about_mounts([hints.Finding(rule, 3, one) for one in (seen, seen._replace(claim="team/data"))], str),
         *hints.about_hot([Directory(volume="main", ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
-        hints.about_quota("main", Fullest(0.9, 0, 7), b"", "pv-team-more"),
-        hints.about_quota("copy", Fullest(0.9, 0, 8), b"", "pv-team-more"),
+        hints.about_quota("main", Fullest(0.9, 0, 7), b"", Mark("pv-team-more")),
+        hints.about_quota("copy", Fullest(0.9, 0, 8), b"", Mark("pv-team-more")),
     ]
     assert [one.text for one in known.hints(given)] == [
-        "The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s).",
+        *["The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s)."] * 2,
         "The directory with inode 7 in claim team/more is changed by 3 mounts.",
         "The PersistentVolume pv-team-more is 90% full.",
     ]

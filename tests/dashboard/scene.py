@@ -15,7 +15,7 @@ from typing import Final
 
 from playwright.sync_api import Browser, sync_playwright
 
-from keelfs.csi.controller.catalog import MARK
+from keelfs.metaserver.activity.claims import MARK
 from tests.access.strict_s3 import strict_s3
 from tests.cluster import Cluster, keelfs
 from tests.csi.objects import busy_cluster

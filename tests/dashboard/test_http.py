@@ -83,6 +83,28 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
     assert re.search(r'data-label="Errors/s"[^>]*>\d', page.body)
 
 
+async def test_only_a_hint_about_a_problem_makes_the_overview_degraded(home):
+    async def overview_after(report, text):
+        loop, frame = asyncio.get_running_loop(), pb.ClientFrame(report=report.SerializeToString())
+
+        def shown():
+            loop.call_soon_threadsafe(client.sender.send_frame, frame)  # the leader skips a report that comes too early
+            return text in (page := visitor.get("/").text) and page
+
+        return await asyncio.to_thread(wait_for, shown, text, every_s=0.5)
+
+    with Cluster(home) as own:
+        await asyncio.to_thread(own.start)
+        client = await connect(own.url)
+        try:
+            with dashboard(home / "dashboard.log", own.address) as running:
+                visitor = Visitor(running.origin).log_in(token_of(CERTS, "admin"))
+                assert "Healthy" in await overview_after(MountReport(host="old", version="0.1"), "runs version 0.1")
+                assert "Degraded" in await overview_after(MountReport(host="old", cache_disks_out=1), "has taken out 1")
+        finally:
+            await client.close()
+
+
 def test_kubernetes_has_no_page_without_access_to_it(admin):
     assert "Kubernetes" not in admin.get("/").text
     wait_for(lambda: "could not" not in admin.get("/").text, "all sources")

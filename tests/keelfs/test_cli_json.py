@@ -100,6 +100,7 @@ SESSION = {
     "results_kept": int,
     "cache_group": str,
     "cache_group_members": int,
+    "claim": str,
     "ca": str,
     "certificate_expires_s": int,
     "certificate_expiring": bool,

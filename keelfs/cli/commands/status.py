@@ -258,7 +258,7 @@ def show_sessions(sessions: Sequence[admin_pb2.SessionStatus]) -> None:
             (
                 (
                     s.session,
-                    s.volume,
+                    f"{s.volume} (claim {s.claim})" if s.claim else s.volume,
                     s.identity or "-",
                     s.client,
                     "yes" if s.connected else "no",

@@ -52,12 +52,16 @@ class _Column(NamedTuple):
     sort: str = ""
 
 
+def _with_claim(claim: str, name: str) -> str:
+    return f"{claim} ({name})" if claim else name
+
+
 def _directory(one: pb.Directory) -> str:
-    return f"{one.volume}:{one.path.decode('utf-8', 'backslashreplace') or f'inode {one.ino}'}"
+    return _with_claim(one.claim, f"{one.volume}:{one.path.decode('utf-8', 'backslashreplace') or f'inode {one.ino}'}")
 
 
 def _mount(one: pb.Mount) -> str:
-    return "! " * bool(one.hints) + (f"{one.host}:{one.mountpoint}" if one.host else one.client)
+    return "! " * bool(one.hints) + _with_claim(one.claim, f"{one.host}:{one.mountpoint}" if one.host else one.client)
 
 
 _OPERATIONS: Final = (

@@ -19,6 +19,8 @@ from keelfs.core.space import budgets
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.txn import ReadTxn
 
+#: From this share of a hard limit on, views and events call it nearly full.
+NEARLY_FULL: Final = 0.9
 _NS: Final = 1_000_000_000
 NOTHING: Final = codec.KeptAccount(0, 0, 0, 0, None, 0, False)
 

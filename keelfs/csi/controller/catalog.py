@@ -19,6 +19,7 @@ from pydantic import BaseModel, ValidationError
 from keelfs.base.errors import ClientError
 from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
 from keelfs.csi.serving import CsiError, code_of
+from keelfs.metaserver.activity.claims import MARK
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -26,9 +27,8 @@ if TYPE_CHECKING:
     from keelfs.csi.controller.tree import Tree
 
 DATA: Final = "data"
-#: On a claim's directory: the name of its entry. It survives a restore from a backup, but a privileged pod can change it.
-MARK: Final = b"trusted.keelfs.claim"
-#: On an entry: the inode of the claim's directory, once that has its owner, data and quota.
+#: On an entry: the inode of the claim's directory, once that has its owner, data and quota. After a restore from a
+#: backup, only MARK on that directory ties the two together, but a privileged pod can change it.
 MADE: Final = b"trusted.keelfs.made"
 _RECORD: Final = b"trusted.keelfs.record"
 

@@ -15,13 +15,13 @@ from typing import Final, NamedTuple
 from keelfs.base.console import size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.csi import secret
 from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, SECRET, Api, Json, timestamp
 from keelfs.csi.controller.tree import admin_of
 from keelfs.csi.names import DRIVER, PROBLEM
 from keelfs.protos import admin_pb2
 
-_FULL: Final = 0.9
 _MESSAGE_MAX: Final = 1024
 #: In these annotations of a PersistentVolume, the provisioner keeps the name and the namespace of its Secret.
 _SECRET: Final = "volume.kubernetes.io/provisioner-deletion-secret-"
@@ -73,13 +73,12 @@ def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
     """A reason and a message; both are empty if the claim is healthy."""
     if quota is None:
         return "VolumeMissing", f"{path} was moved or removed, or has lost its quota; ask an administrator to restore it"
-    if quota.limits.bytes and quota.bytes_used >= _FULL * quota.limits.bytes:
-        return (
-            "VolumeNearlyFull",
-            f"{_FULL:.0%} of {size_text(quota.limits.bytes)} is used; delete files, or request more storage",
-        )
-    if quota.limits.inodes and quota.files + quota.dirs >= _FULL * quota.limits.inodes:
-        return "VolumeNearlyFull", f"{_FULL:.0%} of {quota.limits.inodes} inodes is used; delete files, or request more storage"
+    for used, most, text in (
+        (quota.bytes_used, quota.limits.bytes, size_text(quota.limits.bytes)),
+        (quota.files + quota.dirs, quota.limits.inodes, f"{quota.limits.inodes} inodes"),
+    ):
+        if 0 < NEARLY_FULL * most <= used:
+            return "VolumeNearlyFull", f"{NEARLY_FULL:.0%} of {text} is used; delete files, or request more storage"
     return "", ""
 
 

@@ -133,7 +133,9 @@ def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
     handle = Handle.of_volume(request.name, given)
     source = _source(request.volume_content_source, handle) if request.HasField("volume_content_source") else None
     path = volumes.path_for(handle, given, request.parameters)
-    return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source)
+    parts = [request.parameters.get(key, "")[:253] for key in (names.CLAIM_NAMESPACE, names.CLAIM_NAME)]
+    claim = "/".join(parts) if all(parts) else ""
+    return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source, claim)
 
 
 def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:

@@ -19,11 +19,12 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.model import implied_inodes
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.catalog import DATA, MADE, MARK, CatalogEntry, Record
+from keelfs.csi.controller.catalog import DATA, MADE, CatalogEntry, Record
 from keelfs.csi.controller.handles import joined
 from keelfs.csi.controller.tree import Tree, opened
 from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
 from keelfs.csi.serving import CsiError
+from keelfs.metaserver.activity.claims import CLAIM_NAME, MARK
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -59,6 +60,7 @@ class VolumeRequest:
     path: str  # below the directory of the class
     capacity: Capacity
     source: Handle | None
+    claim: str  # NAMESPACE/NAME; "" if the provisioner does not tell
 
     @property
     def record(self) -> Record:
@@ -162,6 +164,7 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> No
         ino = staged.ino if staged else await _copy(tree, wanted.source, entry, wanted.capacity)
         await _require_room(tree, ino, wanted.capacity)  # the source may have grown meanwhile
     await tree.set_xattr(ino, MARK, entry.handle.name.encode())
+    await tree.set_xattr(ino, CLAIM_NAME, wanted.claim.encode())  # even if empty: a clone has that of its source
     await tree.limit(ino, wanted.capacity.quota, given.inodes or implied_inodes(wanted.capacity.quota))
     await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
 

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.core.space.quotas import NEARLY_FULL
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
@@ -143,7 +145,7 @@ def _lacks_room(case: Case, pod: Pod) -> object:
 
 
 def _used(limit: Limit) -> str:
-    return f"its {limit.unit} are used up" if limit.is_reached else f"at least 90% of its {limit.unit} are used"
+    return f"its {limit.unit} are used up" if limit.is_reached else f"at least {NEARLY_FULL:.0%} of its {limit.unit} are used"
 
 
 _GROW: Final = (
