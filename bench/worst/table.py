@@ -22,7 +22,8 @@ from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
 from keelfs.core.ops.repair import digest
 from keelfs.core.ops.snapshot import DIRECTORY_MAX
-from keelfs.core.snapshots.namespace import list_of
+from keelfs.core.snapshots.catalog import slot_of
+from keelfs.core.snapshots.namespace import list_of, number_in
 from keelfs.metaserver.admin import summaries, trash_admin
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
@@ -296,6 +297,7 @@ def _snapshots(w: Inputs) -> Iterator[None]:
     yield
     made.append(w.root.do("create_snapshot", name=w.name(), **create))
     w.tenant.do("list_snapshots", ino=w.bottom)
+    w.tenant.do("list_changed", ino=number_in(slot_of(made[0].first), w.bottom))
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)
     for release in (False, True):
         w.root.do("hold_snapshot", number=made[0].first, hold="job", release=release)
@@ -402,7 +404,7 @@ WORST: Final[dict[str, Row]] = {
     "rmdir": _rmdir,
     "rename": _rename,
     "list_removed": _once("list_removed"),
-    **_rows("create_snapshot list_snapshots hold_snapshot delete_snapshot", _snapshots),
+    **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot", _snapshots),
     "acquire_lease": _acquire_lease,
     **_rows("commit_slices Recharge", _commit_slices),
     "setattr": _setattr,

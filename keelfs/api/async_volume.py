@@ -29,6 +29,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import mode_of
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
+from keelfs.client.snapshot_diff import Change, diff
 from keelfs.client.snapshots import Snapshot, Snapshots
 from keelfs.client.volume_url import VolumeUrl
 
@@ -444,7 +445,13 @@ class AsyncVolume:
 
     async def snapshots(self, path: AnyPath = "/") -> list[Snapshot]:
         """The snapshots of a directory, and those of removed directories at or below `path`. The oldest comes first."""
-        return await self._with_snapshots(path, Snapshots.all)
+        return await self._with_snapshots(path, Snapshots.all, writes=False)
+
+    async def diff_snapshot(self, path: AnyPath, old: str, new: str | None = None) -> list[Change]:
+        """The paths that were added, removed or modified from the snapshot `old` to `new`. Without `new`: to the live tree,
+        which is not read at one moment."""
+        later = None if new is None else os.fsencode(new)
+        return await self._with_snapshots(path, lambda at: diff(at, os.fsencode(old), later), writes=False)
 
     async def delete_snapshot(self, path: AnyPath, name: str) -> None:
         """Delete a snapshot. One with a hold is EBUSY."""
@@ -459,7 +466,7 @@ class AsyncVolume:
         await self._with_snapshots(path, lambda at: at.hold(os.fsencode(name), hold, release=True))
 
     @on_loop
-    async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]]) -> T:
+    async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]], *, writes: bool = True) -> T:
         with OsErrors(path):
             paths, ino = await self._paths(), 0
             if await names.found(paths, path) is None:  # snapshots outlive their directory
@@ -468,8 +475,9 @@ class AsyncVolume:
                 place = await paths.place(path, follow=True)
                 ino = place._replace(needs_directory=True).existing().ino
                 way = [*place.way, b"" if place.name in DOTS else place.name]
-            if work is not Snapshots.all:
+            if writes:
                 paths.require_writable()
+            if work is not Snapshots.all:
                 await paths.files.syncfs()
             whole = b"/" + b"/".join(filter(None, [self._connection.config.url.subdir, *way]))
             return await work(Snapshots(paths.client.meta, cred_of(paths.caller), whole, ino))

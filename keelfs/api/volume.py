@@ -209,6 +209,7 @@ class Volume:
     clone = blocking(AsyncVolume.clone)
     create_snapshot = blocking(AsyncVolume.create_snapshot)
     snapshots = blocking(AsyncVolume.snapshots)
+    diff_snapshot = blocking(AsyncVolume.diff_snapshot)
     delete_snapshot = blocking(AsyncVolume.delete_snapshot)
     hold_snapshot = blocking(AsyncVolume.hold_snapshot)
     release_snapshot = blocking(AsyncVolume.release_snapshot)

@@ -56,6 +56,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "snapshot": Lists("Keep versions of directories."),
         "snapshot create": Runs("snapshot.create", _TLS_TOKEN),
         "snapshot list": Runs("snapshot.list_snapshots", _TLS_TOKEN),
+        "snapshot diff": Runs("snapshot.diff", _TLS_TOKEN),
         "snapshot delete": Runs("snapshot.delete", _TLS_TOKEN),
         "snapshot hold": Runs("snapshot.hold", _TLS_TOKEN),
         "snapshot release": Runs("snapshot.release", _TLS_TOKEN),

@@ -66,11 +66,14 @@ class Snapshots:
         await self.meta.change(pb.Request(hold_snapshot=change))
 
     async def number_of(self, name: bytes) -> int:
+        return (await self.find(name)).number
+
+    async def find(self, name: bytes) -> pb.SnapshotInfo:
         """The directory's snapshot of this name, or else the newest of a directory that had its path."""
         for displaced in (b"", self.path) if name else ():
             for one in await self._list(displaced, name):
                 if one.path == displaced:
-                    return one.number
+                    return one
         raise FsError(errno.ENOENT, "there is no such snapshot")
 
     async def _list(self, displaced: bytes, name: bytes) -> list[pb.SnapshotInfo]:

@@ -349,6 +349,7 @@ RULES: Final[dict[str, RequestRule]] = {
     **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), RequestRule(_R, {"ino": _CONTENTS})),
     "list_removed": RequestRule(_R, more=_list_own),
     "list_snapshots": RequestRule(_R, {"ino": _PARENT}, _list_own),
+    "list_changed": RequestRule(_R, {"ino": (READ,)}),
     "join_group": RequestRule(_R),
     "probe_store": RequestRule(_R, more=_probe_store),
     "getxattr": RequestRule(_R, {"ino": ()}, _getxattr),

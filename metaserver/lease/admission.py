@@ -303,4 +303,6 @@ def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
     """Clones, snapshots, the trash, and accounts depend on directories that they do not name. So do a mirror's strong reads."""
     if kind == "getxattr":
         return bool(message.name.startswith(b"keel."))
+    if kind == "list_changed":
+        return not (message.until or message.after)
     return kind in ("clone", "create_snapshot", "list_removed") or (kind == "confirm" and stream.position is not None)

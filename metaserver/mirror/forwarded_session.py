@@ -39,7 +39,10 @@ from keelfs.raft.errors import ReplicationError
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
 HERE: Final = frozenset(
     ("lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "access", "resolve")
-).union(object_requests.ANSWERS.keys() - {"check_copy"}, ["join_group", "read_digests", "list_removed", "list_snapshots"])
+).union(
+    object_requests.ANSWERS.keys() - {"check_copy"},
+    ["join_group", "read_digests", "list_removed", "list_snapshots", "list_changed"],
+)
 #: Notifications of the source that this node cannot generate itself.
 _PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "room_wanted"))
 

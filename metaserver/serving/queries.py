@@ -34,7 +34,7 @@ from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
-from keelfs.metaserver.serving import read_only, snapshot_list
+from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
@@ -286,6 +286,14 @@ def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, r: met
     stream.account(response.ByteSize())
 
 
+def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    _own(session, reads.getattr(query.txn, r.list_changed.ino))
+    response = meta_pb2.Response(id=r.id)
+    snapshot_changes.page(query.txn, stream.guard, r.list_changed, response)
+    stream.frame.responses.append(response)
+    stream.account(response.ByteSize())
+
+
 def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     by_service = is_presigned(reads.volume(query.txn, session.volume).settings_json)
     taken = [] if by_service else query.deletes.claim(session.id, session.volume, r.claim_deletes.limit)
@@ -391,6 +399,7 @@ QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Reques
     "statfs": _statfs,
     "list_removed": _list_removed,
     "list_snapshots": _list_snapshots,
+    "list_changed": _list_changed,
     "claim_deletes": _claim_deletes,
     "access": _access,
     "resolve": _resolve,

@@ -10,7 +10,7 @@ from typing import Final
 from keelfs.core import codec, keys, reads
 from keelfs.core.inode.permission import EXEC, is_owner, require
 from keelfs.core.ops.snapshot import leads_to
-from keelfs.core.snapshots import catalog, removal
+from keelfs.core.snapshots import catalog, namespace, removal
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
@@ -66,7 +66,7 @@ def _is_within(path: bytes, top: bytes) -> bool:
 def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, limit: int) -> int:
     """Returns the work done."""
     info.number, info.name, info.path, info.created_ns = one.number, one.name, one.path, one.created_ns
-    info.period, info.backup = one.period, one.scope is Scope.BACKUP
+    info.period, info.backup, info.root = one.period, one.scope is Scope.BACKUP, namespace.root_of(one)
     info.holds.extend(one.holds)
     if (value := SnapshotView(txn, one).get(keys.tree(one.directory))) is not None:
         account = codec.decode_account(value)

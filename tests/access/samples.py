@@ -77,6 +77,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "get a tree's size": pb.GetXattr(ino=top, name=b"keel.rsize"),
         "list xattrs": pb.ListXattr(ino=file),
         "list snapshots": pb.ListSnapshots(ino=top),
+        "list changes": pb.ListChanged(ino=top),
         "statfs": pb.StatFs(ino=top),
         "test a lock": pb.GetLock(ino=file, type=1, last=9),
         "lock": pb.SetLock(ino=file, type=1, last=9),

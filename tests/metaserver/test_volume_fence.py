@@ -77,6 +77,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     ],
     "tmpfile": lambda t: [pb.TmpFile(parent=t.root, mode=0o644)],
     "list_snapshots": lambda t: [pb.ListSnapshots(ino=t.root)],
+    "list_changed": lambda t: [pb.ListChanged(ino=number_in(slot_of(t.snapshot), t.root))],
     "create_snapshot": lambda t: [pb.CreateSnapshot(ino=t.root, name=b"n")],
     "delete_snapshot": lambda t: [pb.DeleteSnapshot(volume=t.volume, number=t.snapshot)],
     "hold_snapshot": lambda t: [pb.HoldSnapshot(volume=t.volume, number=t.snapshot, hold="job")],

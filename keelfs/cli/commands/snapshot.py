@@ -1,4 +1,4 @@
-"""`keelfs snapshot create|list|delete|hold|release`."""
+"""`keelfs snapshot create|list|diff|delete|hold|release`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from keelfs.base.console import emit_json, emit_table, say, size_text
+from keelfs.base.console import emit_json, emit_table, say, show, size_text
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.shared_options import JsonOption
+from keelfs.client import snapshot_diff
 from keelfs.client.snapshots import Snapshot, Snapshots
 from keelfs.config.target import settings_for, volume_path
 from keelfs.protos import meta_pb2 as pb
@@ -64,6 +65,27 @@ def list_snapshots(target: PathArgument = ".", as_json: JsonOption = False) -> N
         emit_json([asdict(one) for one in found])
     else:
         emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", "was at"), map(_row, found))
+
+
+def diff(
+    target: PathArgument,
+    old: Annotated[str, typer.Argument(metavar="OLD", help="The snapshot to compare from.")],
+    new: Annotated[
+        str | None, typer.Argument(metavar="NEW", help="The snapshot to compare to. Default: the directory as it is now.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the paths that were added (+), removed (-) or modified (M) since a snapshot."""
+    later = None if new is None else os.fsencode(new)
+    found = with_snapshots(target, "compare the snapshots", lambda at: snapshot_diff.diff(at, os.fsencode(old), later))
+    if as_json:
+        emit_json([one._asdict() for one in found])
+        return
+    signs = {"added": "+", "removed": "-", "modified": "M"}
+    for one in found:
+        show(f"{signs[one.change]} {one.path}{'/' * one.is_dir}")
+    if new is None:
+        say("changes made during the comparison may be missing; compare two snapshots for an exact answer")
 
 
 def delete(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:

@@ -1,0 +1,46 @@
+"""`keelfs snapshot diff` and its call in the Python API."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+import keelfs
+from keelfs.cli.commands import snapshot
+
+
+def test_a_diff_names_what_has_changed(volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]) -> None:
+    volume.makedirs("data/deep/er")
+    volume.mkdir("data/old")
+    for name in ("deep/er/written", "deep/read", "old/f", "retyped"):
+        volume.write_bytes(f"data/{name}", b"1")
+    volume.create_snapshot("data", "v1")
+    volume.read_bytes("data/deep/read")
+    assert volume.diff_snapshot("data", "v1") == []
+
+    volume.write_bytes("data/deep/er/written", b"2")
+    volume.rename("data/old", "data/new")
+    volume.remove("data/retyped")
+    volume.mkdir("data/retyped")
+    expected = [
+        (".", "modified", True),
+        ("deep/er/written", "modified", False),
+        ("new", "added", True),
+        ("new/f", "added", False),
+        ("old", "removed", True),
+        ("old/f", "removed", False),
+        ("retyped", "removed", False),
+        ("retyped", "added", True),
+    ]
+    assert [tuple(one) for one in volume.diff_snapshot("data", "v1")] == expected
+    volume.create_snapshot("data", "v2")
+    volume.rmtree("data")
+    assert {one.change for one in volume.diff_snapshot("data", "v2")} == {"removed"}
+    with pytest.raises(FileNotFoundError):
+        volume.diff_snapshot("data", "v1", "v3")
+
+    snapshot.diff(f"{volume.url}/data", "v1", "v2", as_json=True)
+    assert [tuple(one.values()) for one in json.loads(capsys.readouterr().out)] == expected
+    snapshot.diff(f"{volume.url}/data", "v2", "v1")
+    assert "- new/\n- new/f\n+ old/\n" in capsys.readouterr().out
