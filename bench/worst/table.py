@@ -295,7 +295,7 @@ def _snapshots(w: Inputs) -> Iterator[None]:
     create = {"ino": w.bottom, "cred": CRED}
     made = w.root.all(("create_snapshot", create | {"name": w.name()}) for _ in range(min(w.links, DIRECTORY_MAX) - 1))
     yield
-    made.append(w.root.do("create_snapshot", name=w.name(), **create))
+    made.append(w.root.do("create_snapshot", name=w.name(), ino=w.bottom, cred=CRED))
     w.tenant.do("list_snapshots", ino=w.bottom)
     w.tenant.do("list_changed", ino=number_in(slot_of(made[0].first), w.bottom))
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)

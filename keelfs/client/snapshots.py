@@ -87,6 +87,6 @@ class Snapshots:
 
 
 def _described(one: pb.SnapshotInfo) -> Snapshot:
-    tree, space = (one.size, one.files, one.directories), (one.kept_bytes, one.kept_inodes, one.frees, one.frees_more)
+    tree, space = (one.size, one.files, one.directories), (one.kept_bytes, one.kept_inodes, one.frees)
     name, path = os.fsdecode(one.name), os.fsdecode(one.path)
-    return Snapshot(name, one.created_ns, *tree, *space, tuple(one.holds), one.period, one.backup, path)
+    return Snapshot(name, one.created_ns, *tree, *space, one.frees_more, tuple(one.holds), one.period, one.backup, path)

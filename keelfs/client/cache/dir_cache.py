@@ -118,9 +118,9 @@ class DirCache:
         for window in self._windows.get(parent, ()):
             window.doubt_name(name)
 
-    def inodes(self) -> set[int]:
+    def inodes(self) -> list[int]:
         """All directories of which something is cached."""
-        return {*self._dirs, *self._windows}
+        return [*{*self._dirs, *self._windows}]
 
     def names(self) -> list[tuple[int, list[bytes]]]:
         """All cached names, by directory."""
