@@ -301,6 +301,8 @@ def _snapshots(w: Inputs) -> Iterator[None]:
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)
     for release in (False, True):
         w.root.do("hold_snapshot", number=made[0].first, hold="job", release=release)
+    for hourly in (24, 0):
+        w.root.do("schedule_snapshots", hourly=hourly, **create)
     w.root.all(("delete_snapshot", {"number": one.first}) for one in made)
 
 
@@ -404,7 +406,7 @@ WORST: Final[dict[str, Row]] = {
     "rmdir": _rmdir,
     "rename": _rename,
     "list_removed": _once("list_removed"),
-    **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot", _snapshots),
+    **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
     "acquire_lease": _acquire_lease,
     **_rows("commit_slices Recharge", _commit_slices),
     "setattr": _setattr,

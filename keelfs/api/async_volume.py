@@ -465,6 +465,14 @@ class AsyncVolume:
         """Remove a hold from a snapshot, if it has it."""
         await self._with_snapshots(path, lambda at: at.hold(os.fsencode(name), hold, release=True))
 
+    async def schedule_snapshots(self, path: AnyPath, *, hourly: int = 0, daily: int = 0, weekly: int = 0) -> None:
+        """Replace a directory's schedule: the service keeps so many snapshots of each period. Without counts it ends."""
+        await self._with_snapshots(path, lambda at: at.set_schedule(hourly, daily, weekly))
+
+    async def snapshot_schedule(self, path: AnyPath = "/") -> dict[str, int]:
+        """The counts `hourly`, `daily` and `weekly` of a directory's schedule. All are 0 if it has none."""
+        return await self._with_snapshots(path, Snapshots.schedule, writes=False)
+
     @on_loop
     async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]], *, writes: bool = True) -> T:
         with OsErrors(path):

@@ -213,6 +213,8 @@ class Volume:
     delete_snapshot = blocking(AsyncVolume.delete_snapshot)
     hold_snapshot = blocking(AsyncVolume.hold_snapshot)
     release_snapshot = blocking(AsyncVolume.release_snapshot)
+    schedule_snapshots = blocking(AsyncVolume.schedule_snapshots)
+    snapshot_schedule = blocking(AsyncVolume.snapshot_schedule)
     getxattr = blocking(AsyncVolume.getxattr)
     setxattr = blocking(AsyncVolume.setxattr)
     listxattr = blocking(AsyncVolume.listxattr)

@@ -1,4 +1,4 @@
-"""Creates, lists, holds and deletes the snapshots of a directory over a session, for the commands and the Python API."""
+"""Manages the snapshots of a directory and its schedule over a session, for the commands and the Python API."""
 
 from __future__ import annotations
 
@@ -46,9 +46,7 @@ class Snapshots:
     ino: int
 
     async def create(self, name: bytes) -> None:
-        if not self.ino:
-            raise FsError(errno.ENOENT, "there is no such directory")
-        create = pb.CreateSnapshot(ino=self.ino, name=name, path=self.path, cred=self.cred)
+        create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, cred=self.cred)
         await self.meta.change(pb.Request(create_snapshot=create))
 
     async def all(self) -> list[Snapshot]:
@@ -65,6 +63,18 @@ class Snapshots:
         change = pb.HoldSnapshot(number=await self.number_of(name), hold=hold, release=release, cred=self.cred)
         await self.meta.change(pb.Request(hold_snapshot=change))
 
+    async def schedule(self) -> dict[str, int]:
+        """How many snapshots the directory's schedule keeps, by period."""
+        asked = pb.ListSnapshots(ino=self._directory(), after=1, cred=self.cred)  # no snapshot is that old
+        kept = (await self.meta.read(pb.Request(list_snapshots=asked))).schedule
+        return {period: kept.get(period, 0) for period in ("hourly", "daily", "weekly")}
+
+    async def set_schedule(self, hourly: int, daily: int, weekly: int) -> None:
+        if not all(0 <= count < 1 << 32 for count in (hourly, daily, weekly)):
+            raise FsError(errno.EINVAL, "a count of snapshots is negative or too large")
+        change = pb.ScheduleSnapshots(ino=self._directory(), hourly=hourly, daily=daily, weekly=weekly, cred=self.cred)
+        await self.meta.change(pb.Request(schedule_snapshots=change))
+
     async def number_of(self, name: bytes) -> int:
         return (await self.find(name)).number
 
@@ -75,6 +85,11 @@ class Snapshots:
                 if one.path == displaced:
                     return one
         raise FsError(errno.ENOENT, "there is no such snapshot")
+
+    def _directory(self) -> int:
+        if not self.ino:
+            raise FsError(errno.ENOENT, "there is no such directory")
+        return self.ino
 
     async def _list(self, displaced: bytes, name: bytes) -> list[pb.SnapshotInfo]:
         found, page = list[pb.SnapshotInfo](), pb.Response(eof=not (self.ino or displaced))

@@ -363,6 +363,18 @@ class HoldSnapshot:
 
 
 @_value
+class ScheduleSnapshots:
+    """Replace a directory's schedule: how many snapshots of each period are kept. All 0: remove it."""
+
+    volume: int  # a session's own applies instead
+    ino: Ino
+    hourly: int
+    daily: int
+    weekly: int
+    cred: Cred
+
+
+@_value
 class OpenSession:
     volume: int
     root: Ino
@@ -687,6 +699,7 @@ Op = (
     | CreateSnapshot
     | DeleteSnapshot
     | HoldSnapshot
+    | ScheduleSnapshots
     | GrowClone
     | DropClone
     | Recharge

@@ -73,6 +73,7 @@ DELETED_SNAPSHOT: Final = b"i"
 HISTORY: Final = b"y"
 VERSION: Final = b"v"
 CHANGED: Final = b"x"
+SCHEDULE: Final = b"o"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -138,6 +139,7 @@ TABLE: Final = (
     Kind(HISTORY, "snapshots that contain an inode", "ino u64", "volume, the newest, its next cookie; spans of numbers"),
     Kind(VERSION, "saved version of a key", "ino u64, prefix, rest of the key, 0 u8, number u64", "volume, the value if any"),
     Kind(CHANGED, "key that changed after a snapshot", "number u64, the key", "volume u32"),
+    Kind(SCHEDULE, "schedule of snapshots", "volume u32, directory u64", "version u8; hourly, daily, weekly, u16 each"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -228,6 +230,8 @@ deleted_snapshot: Final = partial(_LIMITED, DELETED_SNAPSHOT)
 deleted_snapshots: Final = partial(_VOLUME, DELETED_SNAPSHOT)
 history: Final = partial(_ONE, HISTORY)
 changes: Final = partial(_ONE, CHANGED)
+schedule: Final = partial(_LIMITED, SCHEDULE)
+schedules: Final = partial(_VOLUME, SCHEDULE)
 
 
 def dentry(parent: int, name: bytes) -> bytes:

@@ -120,6 +120,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.CreateSnapshot: Operation(snapshot.create, volumes.of_ino, needs_space=True, since=formats.SNAPSHOTS),
     entry.DeleteSnapshot: Operation(snapshot.delete, volumes.stated, since=formats.SNAPSHOTS),
     entry.HoldSnapshot: Operation(snapshot.hold, volumes.stated, since=formats.SNAPSHOTS),
+    entry.ScheduleSnapshots: Operation(snapshot.set_schedule, volumes.stated, since=formats.SNAPSHOTS),
     entry.GrowClone: Operation(grow_clone.apply, volumes.stated, needs_space=True),
     entry.DropClone: Operation(drop_clone.apply, volumes.of_clone, when_replaced=True),
     entry.OpenSession: Operation(session.open_session, volumes.stated, in_quarantine=True, when_replaced=True),

@@ -326,6 +326,10 @@ def _hold_snapshot(m: meta_pb2.HoldSnapshot) -> ops.Op:
     return ops.HoldSnapshot(m.volume, m.number, m.hold, m.release, decode_cred(m.cred))
 
 
+def _schedule_snapshots(m: meta_pb2.ScheduleSnapshots) -> ops.Op:
+    return ops.ScheduleSnapshots(m.volume, Ino(m.ino), m.hourly, m.daily, m.weekly, decode_cred(m.cred))
+
+
 class Change(NamedTuple):
     """A kind of change that clients send: its message's decoder, and the check of what must not enter the log (FsError)."""
 
@@ -361,6 +365,7 @@ CHANGES: Final = {  # by the name of the request's field
     "create_snapshot": Change(_create_snapshot, _check_snapshot),
     "delete_snapshot": Change(_delete_snapshot),
     "hold_snapshot": Change(_hold_snapshot, _check_hold),
+    "schedule_snapshots": Change(_schedule_snapshots),
 }
 _WITH_CRED: Final = frozenset(kind for kind in CHANGES if hasattr(getattr(meta_pb2.Request(), kind), "cred"))
 

@@ -372,7 +372,7 @@ RULES: Final[dict[str, RequestRule]] = {
     **dict.fromkeys(("unlink", "rmdir"), RequestRule(_W, {"parent": _PARENT})),
     "rename": RequestRule(_W, {"parent2": _PARENT}, _rename),
     **dict.fromkeys(("setxattr", "removexattr", "set_flags"), RequestRule(_W, {"ino": ()})),
-    "create_snapshot": RequestRule(_W, {"ino": ()}, _create_snapshot),
+    **dict.fromkeys(("create_snapshot", "schedule_snapshots"), RequestRule(_W, {"ino": ()}, _create_snapshot)),
     **dict.fromkeys(("delete_snapshot", "hold_snapshot"), RequestRule(_W, more=_change_snapshot)),
     "repack": RequestRule(_W, more=_repack),
     **dict.fromkeys(("claim_deletes", "finish_deletes"), RequestRule(_W)),

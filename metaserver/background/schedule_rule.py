@@ -7,7 +7,7 @@ the steady time keeps them apart. So a wrong clock can at most halve the time th
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain, count
 from typing import Final, NamedTuple
 
@@ -39,9 +39,9 @@ class Plan(NamedTuple):
     delete: list[int]
 
 
-def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], mounted: Container[int], wall_ns: int, steady_ns: int) -> Plan:
+def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, steady_ns: int) -> Plan:
     """`keep`: how many snapshots of each period; a period with none is left alone. `existing`: all snapshots of the directory,
-    the oldest first. `mounted`: numbers of snapshots.
+    the oldest first.
 
     A snapshot is deleted only when its successors exist, so a schedule that cannot create loses nothing."""
     result, taken = Plan({}, []), {one.name for one in existing}
@@ -49,7 +49,7 @@ def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], mounted: Contain
         if not (kept := keep.get(period, 0)):
             continue
         own = [one for one in existing if one.period == period]
-        result.delete.extend(one.number for one in own[:-kept] if not one.holds and one.number not in mounted)
+        result.delete.extend(one.number for one in own[:-kept] if not one.holds)
         name = _name(period, wall_ns)
         if own:
             is_new, age_ns = name != _name(period, own[-1].created_ns), steady_ns - own[-1].steady_ns

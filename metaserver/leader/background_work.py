@@ -16,6 +16,7 @@ from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.limit_survey import LimitSurvey
 from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.object_requests import ObjectRequests
@@ -79,6 +80,7 @@ class BackgroundWork:
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, leases))
         tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
+        tasks.start("snapshot schedules", Schedules(store, writes, leases, self._resources.time.wall_ns).run)
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
 

@@ -286,6 +286,10 @@ def _encode_change(op: ops.Op) -> bytes:
             held = request.hold_snapshot
             held.volume, held.number, held.hold, held.release = op.volume, op.number, op.hold, op.release
             _write_cred(held.cred, op.cred)
+        case ops.ScheduleSnapshots():
+            kept = request.schedule_snapshots
+            kept.volume, kept.ino, kept.hourly, kept.daily, kept.weekly = op.volume, op.ino, op.hourly, op.daily, op.weekly
+            _write_cred(kept.cred, op.cred)
         case _:
             raise TypeError(f"{type(op).__name__} is no operation of the service")
     return request.SerializeToString()

@@ -10,7 +10,7 @@ from typing import Final
 from keelfs.core import codec, keys, reads
 from keelfs.core.inode.permission import EXEC, is_owner, require
 from keelfs.core.ops.snapshot import leads_to
-from keelfs.core.snapshots import catalog, namespace, removal
+from keelfs.core.snapshots import catalog, namespace, removal, schedule
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
@@ -45,6 +45,7 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
         numbers = [catalog.numbers(txn, volume, last=last)]
     else:
         numbers = [catalog.numbers(txn, volume, m.ino, scope, last) for scope in (Scope.USER, Scope.BACKUP)]
+        response.schedule.update(schedule.of_directory(txn, volume, m.ino)._asdict())
     for number in heapq.merge(*numbers, reverse=True):
         one = catalog.known(txn, volume, number)
         work += _SNAPSHOT_WORK + one.path.count(b"/")

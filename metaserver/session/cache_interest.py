@@ -451,4 +451,5 @@ INVALIDATIONS: Final[dict[type[Op], _Touch]] = {
     ops.SetFlags: _changed,
     ops.SetLock: _nothing,
     **dict.fromkeys((ops.CreateSnapshot, ops.DeleteSnapshot, ops.HoldSnapshot), _nothing),  # but see Result.arrivals
+    ops.ScheduleSnapshots: _nothing,
 }

@@ -119,6 +119,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "compact": pb.CompactChunk(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
         "check a copy": pb.CheckCopy(ino=file, slice=number, pos=[0], len=[3], digest=bytes(32)),
         "create a snapshot": pb.CreateSnapshot(ino=top, name=b"new"),
+        "schedule snapshots": pb.ScheduleSnapshots(ino=top, hourly=1),
         "repack": pb.Repack(slice=number, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[file], chunks=[0]),
     }
 

@@ -126,7 +126,8 @@ async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: 
     number = await snap(admin, top)
     for name, terms in (("plain", {}), ("user", USER | {"snapshots": True})):
         peer = await site.mounted(name, path=b"rights", **terms)
-        changes = pb.CreateSnapshot(ino=top, name=b"x"), pb.HoldSnapshot(number=number, hold="x")
+        changes = [pb.CreateSnapshot(ino=top, name=b"x"), pb.HoldSnapshot(number=number, hold="x")]
+        changes += [pb.ScheduleSnapshots(ino=top, daily=1), pb.ScheduleSnapshots(ino=top)]
         assert {await delete(peer, number), *[(await send(peer, one)).errno for one in changes]} == {errno.EPERM}
     assert not await delete(peer, await snap(peer, await mkdir(peer, b"mine")))
 

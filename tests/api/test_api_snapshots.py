@@ -42,3 +42,19 @@ def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
     assert "v2" in capsys.readouterr().out
     snapshot.delete(data, "v2")
     assert volume.snapshots() == []
+
+
+def test_a_schedule_is_replaced_shown_and_ended(volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]) -> None:
+    data = f"{volume.url}/data"
+    volume.mkdir("data")
+    volume.schedule_snapshots("data", hourly=24, weekly=4)
+    snapshot.schedule(data)
+    assert "24 hourly, 4 weekly" in "".join(capsys.readouterr())
+    snapshot.schedule(data, daily=7)
+    with pytest.raises(ClientError, match="no counts"):
+        snapshot.schedule(data, daily=1, off=True)
+    assert volume.snapshot_schedule("data") == {"hourly": 0, "daily": 7, "weekly": 0}
+    snapshot.schedule(data, off=True)
+    assert not any(volume.snapshot_schedule("data").values())
+    for each in volume.snapshots("data"):  # the leader may have had a round meanwhile
+        volume.delete_snapshot("data", each.name)

@@ -520,4 +520,5 @@ def test_every_request_that_names_an_inode_has_a_footprint() -> None:
     naming = {one.name for one in operations if numbers & set(one.message_type.fields_by_name)}
     immutable = {"file_urls", "read_block", "read_digests"}  # of a slice; the inode only proves the right to it
     snapshots = {"create_snapshot", "list_snapshots", "list_changed"}  # they wait for the reports of leaseholders instead
+    snapshots |= {"schedule_snapshots"}  # the leader waits when it creates one
     assert naming - footprint.FIELDS.keys() == {"statfs", "note_reads", "acquire_lease", "check_copy"} | immutable | snapshots

@@ -21,10 +21,10 @@ def snapshot(number: int, name: bytes, period: str = "hourly", wall_ns: int = ST
 def follow(keep: dict[str, int], hours: int, clock: Callable[[int], int]) -> list[Snapshot]:
     existing: list[Snapshot] = []
     for now in range(0, hours * HOUR, HOUR // 6):
-        create, delete = plan(keep, existing, (), clock(now), now)
+        create, delete = plan(keep, existing, clock(now), now)
         existing = [one for one in existing if one.number not in delete]
         existing += [snapshot(now + n, name, period, clock(now), now) for n, (period, name) in enumerate(create.items())]
-        assert not plan(keep, existing, (), clock(now), now).create, "a new leader would create a double"
+        assert not plan(keep, existing, clock(now), now).create, "a new leader would create a double"
         assert len({one.name for one in existing}) == len(existing)
     return existing
 
@@ -56,8 +56,8 @@ def test_a_wrong_clock_neither_stops_the_schedule_nor_deletes_the_history(clock:
     assert kept[-1].steady_ns - kept[0].steady_ns >= 5 * HOUR // 2
 
 
-def test_held_and_mounted_snapshots_and_those_of_users_stay() -> None:
+def test_held_snapshots_and_those_of_users_stay() -> None:
     users, held = snapshot(1, b"hourly-2026-12-27-09", ""), snapshot(2, b"a")._replace(holds=("paper",))
-    existing = [users, held, snapshot(3, b"mounted"), snapshot(4, b"old"), snapshot(5, b"newest")]
-    assert plan({"hourly": 1}, existing, {3}, START + HOUR, HOUR) == ({"hourly": b"hourly-2026-12-27-09.2"}, [4])
-    assert plan({"hourly": 0}, existing, (), START + HOUR, HOUR) == ({}, [])
+    existing = [users, held, snapshot(4, b"old"), snapshot(5, b"newest")]
+    assert plan({"hourly": 1}, existing, START + HOUR, HOUR) == ({"hourly": b"hourly-2026-12-27-09.2"}, [4])
+    assert plan({"hourly": 0}, existing, START + HOUR, HOUR) == ({}, [])

@@ -68,6 +68,10 @@ OPS = {
     "clone": (ops.Clone, {"ino": U64, "parent": U64, "name": NAME, "cred": CRED}),
     "create_snapshot": (ops.CreateSnapshot, {"ino": U64, "name": NAME, "cred": CRED, "path": NAME, "scope": U32}),
     "delete_snapshot": (ops.DeleteSnapshot, {"volume": U32, "number": U64, "cred": CRED}),
+    "schedule_snapshots": (
+        ops.ScheduleSnapshots,
+        {"volume": U32, "ino": U64, "hourly": U32, "daily": U32, "weekly": U32, "cred": CRED},
+    ),
     "hold_snapshot": (
         ops.HoldSnapshot,
         {"volume": U32, "number": U64, "hold": st.text(max_size=9), "release": st.booleans(), "cred": CRED},

@@ -81,6 +81,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "create_snapshot": lambda t: [pb.CreateSnapshot(ino=t.root, name=b"n")],
     "delete_snapshot": lambda t: [pb.DeleteSnapshot(volume=t.volume, number=t.snapshot)],
     "hold_snapshot": lambda t: [pb.HoldSnapshot(volume=t.volume, number=t.snapshot, hold="job")],
+    "schedule_snapshots": lambda t: [pb.ScheduleSnapshots(volume=t.volume, ino=t.root, daily=count) for count in (0, 1)],
     "set_flags": lambda t: [pb.SetFlags(ino=t.file, flags=0x10)],
     "check_copy": lambda t: [pb.CheckCopy(ino=t.file, slice=t.doomed, pos=[0], len=[3], digest=bytes(32))],
     "compact_chunk": lambda t: [pb.CompactChunk(ino=t.file, slice=1, pos=[0], len=[3], digest=bytes(32))],

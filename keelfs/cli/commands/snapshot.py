@@ -1,4 +1,4 @@
-"""`keelfs snapshot create|list|diff|delete|hold|release`."""
+"""`keelfs snapshot create|list|diff|delete|hold|release|schedule`."""
 
 from __future__ import annotations
 
@@ -104,6 +104,32 @@ def release(target: PathArgument, name: _NameArgument, label: _HoldArgument = "k
     """Remove a hold from a snapshot."""
     with_snapshots(target, f"release the snapshot {name}", lambda at: at.hold(os.fsencode(name), label, release=True))
     _tell(target, name, f"has no hold {label}", as_json)
+
+
+def schedule(
+    target: PathArgument,
+    hourly: Annotated[int | None, typer.Option(min=0, metavar="N", help="Keep this many hourly snapshots.")] = None,
+    daily: Annotated[int | None, typer.Option(min=0, metavar="N", help="Keep this many daily snapshots.")] = None,
+    weekly: Annotated[int | None, typer.Option(min=0, metavar="N", help="Keep this many weekly snapshots.")] = None,
+    off: Annotated[bool, typer.Option("--off", help="End the schedule. Its snapshots stay.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Show or replace the schedule by which the service creates and deletes snapshots."""
+    if off and (hourly or daily or weekly):
+        raise ClientError("--off ends the schedule, so it takes no counts", exit_code=ExitCode.USAGE)
+    is_change = off or any(count is not None for count in (hourly, daily, weekly))
+
+    async def work(at: Snapshots) -> dict[str, int]:
+        if is_change:
+            await at.set_schedule(hourly or 0, daily or 0, weekly or 0)
+        return await at.schedule()
+
+    kept = with_snapshots(target, "change the schedule" if is_change else "read the schedule", work)
+    counts = ", ".join(f"{count} {period}" for period, count in kept.items() if count)
+    if as_json:
+        emit_json({"path": target, **kept})
+    else:
+        say(f"the schedule of {target} keeps these snapshots: {counts}" if counts else f"{target} has no schedule")
 
 
 def _row(one: Snapshot) -> tuple[str, ...]:

@@ -29,6 +29,7 @@ REWRITING: Final = frozenset(
     (
         *("unlink", "rmdir", "rename", "setxattr", "removexattr", "set_flags"),
         *("repack", "claim_deletes", "finish_deletes", "create_snapshot", "delete_snapshot", "hold_snapshot"),
+        "schedule_snapshots",
     )
 )
 #: Requests that need at least an append-only grant.

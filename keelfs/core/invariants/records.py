@@ -16,7 +16,7 @@ from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
 from keelfs.core.lock import locks
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
-from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots import catalog, history, schedule
 from keelfs.core.space import budgets
 from keelfs.core.tree import orphan_mark
 
@@ -156,5 +156,6 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.HISTORY: _exactly(_U64, _value(history.decode)),
     keys.VERSION: Kind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
     keys.CHANGED: Kind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
+    keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
 }

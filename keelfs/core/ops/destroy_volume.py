@@ -71,6 +71,10 @@ def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
 
 def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     """One step. All are deleted before the first is removed, so that none passes its versions on. Holds do not count."""
+    if schedules := list(islice(txn.scan(keys.schedules(op.volume)), op.limit)):
+        for key, _ in schedules:
+            txn.delete(key)
+        return Result(count=len(schedules))
     numbers = list(islice(catalog.numbers(txn, op.volume), op.limit // _SNAPSHOT_WORK + 1))
     for number in numbers:
         catalog.delete(txn, catalog.known(txn, op.volume, number), ctx.version)

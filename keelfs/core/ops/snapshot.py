@@ -1,4 +1,4 @@
-"""Creates, deletes and holds snapshots. Result: first = the snapshot's number, inode = its directory, if that exists.
+"""Creates, deletes, holds and schedules snapshots. Result: first = the snapshot's number, inode = its directory, if that exists.
 
 Creating writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry. Deleting
 makes it invisible at once; Sweep then frees what only it has kept. A snapshot outlives its directory.
@@ -15,12 +15,12 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_for, load_volume
-from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result
+from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result, ScheduleSnapshots
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import is_owner
 from keelfs.core.model import Inode
 from keelfs.core.naming import MAKE, require_name
-from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots import catalog, namespace, schedule
 from keelfs.core.snapshots.catalog import ANYWHERE, SLOTS, Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import directory, inode_creation
@@ -68,7 +68,7 @@ def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
     one, inode = _find(txn, ctx, op)
     if one.holds:
         raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(one.holds)}; release them first")
-    if one.was_mounted and (session := _mounted_by(txn, one)):
+    if session := mounted_by(txn, one):
         raise FsError(errno.EBUSY, f"the snapshot is mounted by session {session}; unmount it first")
     catalog.delete(txn, one, ctx.version)
     return Result(inode=inode, first=one.number, arrivals=namespace.entries_of(txn, one, inode))
@@ -86,6 +86,25 @@ def hold(txn: WriteTxn, ctx: Context, op: HoldSnapshot) -> Result:
     return Result(inode=inode, first=one.number)
 
 
+def set_schedule(txn: WriteTxn, ctx: Context, op: ScheduleSnapshots) -> Result:
+    """The snapshots stay as they are. ENOENT, ENOTDIR, EPERM, EEXIST; EINVAL beyond schedule.KEPT_MAX."""
+    keep, inode = schedule.Schedule(op.hourly, op.daily, op.weekly), None
+    if ctx.session or any(keep):  # the service removes the schedule of a directory that is gone
+        inode = load_for(txn, ctx, op.ino)
+        if not inode.is_dir:
+            raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
+        _require_owner(inode, op.cred)
+    if sum(keep) > schedule.KEPT_MAX:
+        raise FsError(errno.EINVAL, f"a schedule keeps at most {schedule.KEPT_MAX} snapshots in all; ask for fewer")
+    key = keys.schedule(op.volume if inode is None else inode.volume, op.ino)
+    if any(keep):
+        _require_no_entry(txn, op.ino)
+        txn.put(key, schedule.encode(keep))
+    elif txn.get(key) is not None:
+        txn.delete(key)
+    return Result(inode=inode)
+
+
 def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tuple[Snapshot, Inode | None]:
     """The snapshot, if the caller may change it, and its live directory."""
     one = catalog.by_number(txn, ctx.volume or op.volume, op.number)
@@ -99,8 +118,10 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
     return one, inode
 
 
-def _mounted_by(txn: ReadTxn, one: Snapshot) -> int:
+def mounted_by(txn: ReadTxn, one: Snapshot) -> int:
     """An open session with its root in the snapshot, or 0. That of a crashed mount stops counting when it expires."""
+    if not one.was_mounted:
+        return 0
     roots = range(namespace.number_in(one.slot, 0), namespace.number_in(one.slot + 1, 0))
     for key, value in txn.scan(keys.SESSION):
         volume, root = codec.root_of_session(value)
@@ -116,9 +137,13 @@ def _require_owner(inode: Inode, cred: Cred) -> None:
         raise FsError(errno.EPERM, f"only root and uid {inode.uid}, who owns the directory, may change its snapshots")
 
 
-def _require_room(txn: ReadTxn, inode: Inode) -> None:
-    if directory.find(txn, inode.ino, namespace.NAME) is not None:
+def _require_no_entry(txn: ReadTxn, ino: int) -> None:
+    if directory.find(txn, ino, namespace.NAME) is not None:
         raise FsError(errno.EEXIST, "the directory has an entry .snapshots, which would hide its snapshots; rename it")
+
+
+def _require_room(txn: ReadTxn, inode: Inode) -> None:
+    _require_no_entry(txn, inode.ino)
     for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
         if catalog.head(txn, inode.volume, number).total >= most:
             raise FsError(errno.EDQUOT, f"a {what} has at most {most} snapshots; delete one")

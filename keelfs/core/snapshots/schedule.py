@@ -1,0 +1,38 @@
+"""The record of a directory's schedule. The leader carries it out, and removes it after the directory is gone."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.txn import ReadTxn
+
+#: The sum of all periods. A directory then has room for the next snapshots, and for a few others.
+KEPT_MAX: Final = 1000
+
+_VALUE: Final = struct.Struct(">BHHH")
+
+
+class Schedule(NamedTuple):
+    """How many snapshots of each period are kept. All 0: there is no schedule."""
+
+    hourly: int = 0
+    daily: int = 0
+    weekly: int = 0
+
+
+def encode(one: Schedule) -> bytes:
+    return _VALUE.pack(codec.VERSION, *one)
+
+
+def decode(value: bytes) -> Schedule:
+    if len(value) != _VALUE.size or value[0] != codec.VERSION:
+        raise CorruptState("not a schedule of snapshots")
+    return Schedule._make(_VALUE.unpack(value)[1:])
+
+
+def of_directory(txn: ReadTxn, volume: int, directory: int) -> Schedule:
+    value = txn.get(keys.schedule(volume, directory))
+    return Schedule() if value is None else decode(value)

@@ -1,0 +1,127 @@
+"""Creates and deletes the snapshots of schedules, as schedule_rule.py decides.
+
+The state has all that this needs, so a new leader continues. The schedules take turns, with a pause after each and after each
+operation. So many of them spread over minutes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.core import entry as ops
+from keelfs.core import footprint, keys, quarantine, reads
+from keelfs.core.cluster import succession
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.model import Ino, Volume
+from keelfs.core.ops.snapshot import leads_to, mounted_by
+from keelfs.core.snapshots import catalog, schedule
+from keelfs.core.snapshots.catalog import Scope
+from keelfs.core.tree import inode_paths
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.background.schedule_rule import plan
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+#: Between two rounds through all schedules.
+INTERVAL_S: Final = 60.0
+PAUSE_S: Final = 0.01
+#: After a failure, a schedule waits this long, so that refused operations do not fill the log.
+RETRY_NS: Final = 600 * 10**9
+
+
+class Schedules:
+    """`wall_ns`: the time of day."""
+
+    def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int]) -> None:
+        self._txn = txn
+        self._writes = writes
+        self._leases = leases
+        self._wall_ns = wall_ns
+        self._retry_ns: dict[bytes, int] = {}  # the steady time, by the key of a schedule that has failed
+
+    async def run(self) -> None:
+        """Carry out the schedules until cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await self.round()
+
+    async def round(self) -> None:
+        """Give each schedule one turn. Logs one warning for each volume with failures."""
+        key, now_ns = b"", self._writes.now_ns
+        self._retry_ns = {failed: at_ns for failed, at_ns in self._retry_ns.items() if at_ns > now_ns}
+        failures: dict[int, list[tuple[int, str]]] = {}
+        while (pair := next(self._txn.scan(keys.SCHEDULE, key), None)) is not None:
+            key = pair[0]
+            volume, ino = keys.short_at(key, 1), Ino(keys.number_at(key, 5))
+            try:
+                if key not in self._retry_ns and self._is_writable(volume):
+                    await self._turn(reads.volume(self._txn, volume), ino)
+            except (FsError, CorruptState, ReplicationError) as error:
+                self._retry_ns[key] = self._writes.now_ns + RETRY_NS
+                failures.setdefault(volume, []).append((ino, str(error)))
+            await asyncio.sleep(PAUSE_S)
+        for volume, found in failures.items():
+            first, why = found[0]
+            _log.warning("snapshot schedules failed; retrying later", volume=volume, count=len(found), ino=first, reason=why)
+
+    def _is_writable(self, volume: int) -> bool:
+        txn = self._txn
+        if succession.fence(txn) is not None or txn.get(keys.volume(volume)) is None:
+            return False
+        return reads.volume(txn, volume).is_live and quarantine.find(txn, volume) is None
+
+    async def _turn(self, volume: Volume, ino: Ino) -> None:
+        txn = self._txn
+        if footprint.find(txn, ino) is None:
+            await self._call(ops.ScheduleSnapshots(volume.id, ino, 0, 0, 0, ops.ROOT))
+            return
+        keep, numbers = schedule.of_directory(txn, volume.id, ino), sorted(catalog.numbers(txn, volume.id, ino, Scope.USER))
+        existing = [one async for number in paced(numbers) if (one := catalog.by_number(txn, volume.id, number)) is not None]
+        due = plan(keep._asdict(), existing, self._wall_ns(), self._writes.now_ns)
+        for number in due.delete:
+            if schedule.of_directory(txn, volume.id, ino) != keep:  # the user may want to keep more now
+                return
+            if (old := catalog.by_number(txn, volume.id, number)) is not None and not old.holds and not mounted_by(txn, old):
+                await self._call(ops.DeleteSnapshot(volume.id, number, ops.ROOT))
+            await asyncio.sleep(PAUSE_S)
+        if not due.create or not await self._is_in_place(volume, ino):
+            return
+        while wanted := self._leases.grace(volume.id):
+            await self._leases.answered(wanted)
+        await self._leases.reported(volume.id, [ino])
+        path = await self._path(volume, ino, existing[-1].path if existing else b"")
+        for period, name in due.create.items():
+            if await self._is_in_place(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:
+                await self._call(ops.CreateSnapshot(ino, name, ops.ROOT, path, period=period))
+            await asyncio.sleep(PAUSE_S)
+
+    async def _is_in_place(self, volume: Volume, ino: int) -> bool:
+        """False if the directory is removed or in the trash. New snapshots would then replace those that the user needs."""
+        async for _ in paced(ancestors.LEVELS):
+            inode = footprint.find(self._txn, ino)
+            if inode is None or not inode.nlink or inode.flags & TRASH:
+                break
+            if not (ino := inode.parent):
+                return inode.ino == volume.root
+        return False
+
+    async def _path(self, volume: Volume, ino: int, last: bytes) -> bytes:
+        """Users find a snapshot by this path after its directory is gone. A search reads all directories above."""
+        if leads_to(self._txn, volume.root, last) == ino:
+            return last
+        return b"".join([path async for path in paced(inode_paths.search(self._txn, ino, 1)) if path])
+
+    async def _call(self, op: ops.Op) -> None:
+        result = await self._writes.call(op)
+        if result.errno:
+            raise FsError(result.errno, result.detail or os.strerror(result.errno))

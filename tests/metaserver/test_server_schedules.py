@@ -1,0 +1,129 @@
+"""The leader carries out the schedules of snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+from keelfs.core import entry as ops
+from keelfs.core import invariants, keys
+from keelfs.core.snapshots import catalog
+from keelfs.metaserver.background import schedules
+from keelfs.protos import meta_pb2 as pb
+from tests.metaserver.stream_peer import Harness, Peer, ino_of, serving
+from tests.waiting import until
+
+HOUR = 3600 * 10**9
+
+
+class Scene:
+    """The directory /d, and a task whose time the test advances."""
+
+    def __init__(self, harness: Harness, peer: Peer, ino: int) -> None:
+        self.harness, self.peer, self.ino = harness, peer, ino
+        self.store, self.leader, self.volume = harness.server.store, harness.server.leader_state, peer.attached.volume_id
+        self.now_ns = self.leader.writes.now_ns
+        self.call = self.leader.writes.call
+        self.task = schedules.Schedules(self.store, self, self.leader.leases, lambda: self.now_ns)  # type: ignore[arg-type]
+
+    async def keep(self, hourly: int, ino: int = 0) -> int:
+        return (await self.peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino or self.ino, hourly=hourly))).errno
+
+    async def later(self, hours: int = 3) -> list[catalog.Snapshot]:
+        self.now_ns += hours * HOUR
+        await self.task.round()
+        return catalog.of_directory(self.store, self.volume, self.ino)
+
+    async def rename(self, name: bytes, name2: bytes) -> None:
+        root = self.peer.root
+        assert not (await self.peer.change(rename=pb.Rename(parent=root, name=name, parent2=root, name2=name2))).errno
+
+
+@pytest_asyncio.fixture
+async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        made = Scene(harness, peer, ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755))))
+        assert not await made.keep(1)
+        yield made
+
+
+async def test_a_schedule_follows_its_directory_and_skips_a_mounted_snapshot(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
+    (first,) = await scene.later(0)
+    assert (first.path, first.period, await scene.later(0)) == (b"/d", "hourly", [first])
+    await scene.harness.peer(subdir=b"d@" + first.name)
+    await scene.rename(b"d", b"e")
+    second = (await scene.later())[-1]
+    await scene.later()
+    kept = await scene.later()
+    assert [one.path for one in kept] == [b"/d", b"/e", b"/e"]
+    assert second not in kept
+    assert "schedules failed" not in caplog.text
+    assert not await scene.keep(0)
+    assert await scene.later() == kept
+
+
+async def test_a_schedule_pauses_in_the_trash(scene: Scene) -> None:
+    await scene.harness.make_volume("bin", trash_days=1)
+    scene.peer = peer = await scene.harness.peer(volume="bin")
+    scene.ino = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755)))
+    scene.volume = peer.attached.volume_id
+    assert not await scene.keep(1)
+    kept = await scene.later()
+    assert not (await scene.call(ops.RemoveTree(peer.root, b"d", False, ops.ROOT))).errno
+    assert (await scene.later(), len(kept)) == (kept, 1)
+    assert scene.store.get(keys.schedule(scene.volume, scene.ino)) is not None
+
+
+async def test_a_schedule_ends_with_its_directory_or_its_volume(scene: Scene) -> None:
+    kept = await scene.later()
+    assert not await scene.keep(1, scene.peer.root)
+    assert not (await scene.peer.change(rmdir=pb.RmDir(parent=scene.peer.root, name=b"d"))).errno
+    await until(lambda: scene.store.get(keys.inode(scene.ino)) is None)
+    assert invariants.check(scene.store) == []
+    assert await scene.later() == kept
+    assert [key for key, _ in scene.store.scan(keys.SCHEDULE)] == [keys.schedule(scene.volume, scene.peer.root)]
+    while (await scene.call(ops.DestroyVolume(scene.volume, 100))).count:
+        await scene.later()
+    assert not [*scene.store.scan(keys.SCHEDULE), *scene.store.scan(keys.SNAPSHOT)]
+
+
+async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    assert not await scene.keep(1, scene.peer.root)
+    ino_of(await scene.peer.create(b".snapshots"))
+    assert [await scene.keep(1, scene.peer.root), await scene.keep(1001)] == [errno.EEXIST, errno.EINVAL]
+    assert len(await scene.later(0)) == len(await scene.later(0)) == 1
+    assert caplog.text.count("snapshot schedules failed") == 1
+    await scene.rename(b".snapshots", b"other")
+    await scene.later()
+    assert catalog.of_directory(scene.store, scene.volume, scene.peer.root)
+
+
+async def test_a_snapshot_waits_for_leaseholders(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, answered = asyncio.Event(), asyncio.Event()
+
+    async def reported(*_: object) -> None:
+        asked.set()
+        await answered.wait()
+
+    monkeypatch.setattr(type(scene.leader.leases), "reported", reported)
+    turn = asyncio.create_task(scene.later())
+    await until(asked.is_set)
+    assert not catalog.of_directory(scene.store, scene.volume, scene.ino)
+    answered.set()
+    assert len(await turn) == 1
+
+
+async def test_the_leader_starts_the_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "INTERVAL_S", 0.01)
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        assert not (await peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=peer.root, daily=1, weekly=1))).errno
+        await until(lambda: len(list(harness.server.store.scan(keys.SNAPSHOT))) == 2)
