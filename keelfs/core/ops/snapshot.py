@@ -1,4 +1,4 @@
-"""Creates, deletes, holds and schedules snapshots. Result: first = the snapshot's number, inode = its directory, if that exists.
+"""Changes snapshots and schedules. Result: first = the snapshot's number, inode = its directory, if that exists.
 
 Creating writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry. Deleting
 makes it invisible at once; Sweep then frees what only it has kept. A snapshot outlives its directory.
