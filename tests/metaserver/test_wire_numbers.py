@@ -46,6 +46,8 @@ def _fill(rng: random.Random, message: Any, inodes: list[int]) -> None:
             value: object = rng.choice((b"f", b"new", b"d", b"user.a"))
             if field.type == field.TYPE_BOOL:
                 value = rng.random() < 0.5
+            elif field.type == field.TYPE_STRING:
+                value = rng.choice(("", "job", "a b"))
             elif field.type != field.TYPE_BYTES:
                 value = _number(rng, field, inodes)
             if field.is_repeated:
