@@ -1,7 +1,7 @@
 """Writes the files of a tree as plain objects.
 
 An object appears only when it is complete, with the file's time in its metadata. So a later run skips the objects that have the
-size and the time of their files. An object that a volume may refer to is never replaced.
+size and the time of their files. An object that a volume may refer to is never replaced or deleted.
 
 With `--part`, each process lists all directories. Each name of a file has its own object, and so its own part.
 """
@@ -10,15 +10,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import os
 import posixpath
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.base.buffers import Buffer
+from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
+from keelfs.client.snapshot_diff import Change
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.foreign.sources import Sources, is_of_keelfs
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
@@ -87,11 +92,44 @@ class Export:
         """Export the file or directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
         self._top, attr = top, await self._tree.top(top)
         self._was_empty = not await self._threads.run(partial(any, self._bucket.pages()))
+        if self._options.changes is not None:
+            if is_live(attr.ino):
+                raise FsError(errno.EINVAL, "it is a directory with the name of a snapshot; use PATH/.snapshots/NAME")
+            await self._changes(self._options.changes)
+            return
         async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
             if stat.S_ISDIR(attr.fields.mode):
                 await self._directory(attr, (), start)
             else:
                 await self._entry(attr, (posixpath.basename(top),), start)
+
+    async def _changes(self, changes: Sequence[Change]) -> None:
+        """Deletions come first, because some stores refuse the key `a/b` while they have `a`."""
+        files = [(tuple(os.fsencode(one.path).split(b"/")), one.change) for one in changes if not one.is_dir]
+        is_there = {names: change != "removed" for names, change in files if self._owns(names)}  # the last change counts
+        async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
+            for names, exists in is_there.items():
+                if self._options.delete and not exists:
+                    await start(partial(self._delete, names))
+        async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
+            for names in filter(is_there.get, is_there):
+                with self._report.attempt(path_text(names)):
+                    parent = await self._tree.top_directory(b"/".join((self._top, *names[:-1])), make=False)
+                    if not parent or (attr := await self._tree.find(parent, names[-1])) is None:
+                        raise Skipped("the snapshot was deleted during the export")
+                    await self._entry(attr, names, start)
+
+    async def _delete(self, names: tuple[bytes, ...]) -> None:
+        with self._report.attempt(path := path_text(names)):
+            key = key_of(self._bucket.place.prefix, names)
+            if key.startswith(self._own) or self._may_be_read(key):
+                raise Skipped(f"{self._bucket.name(key)} is not deleted, because files may be read from it")
+            if not self._options.dry_run:
+                await self._threads.run(partial(uploads.delete, self._bucket, key))
+            self._report.add(Result(Outcome.DELETED, path))
+
+    def _may_be_read(self, key: str) -> bool:
+        return is_of_keelfs(key) or self._sources.covering(self._bucket.place.bucket, key) is not None
 
     async def _directory(self, directory: Attr, names: tuple[bytes, ...], start: Start) -> None:
         is_empty = True
@@ -142,7 +180,7 @@ class Export:
             return False
         if (found.size, found.mtime_ns) == (attr.fields.size, mtime_of(attr)):
             return True
-        if is_of_keelfs(key) or self._sources.covering(self._bucket.place.bucket, key) is not None:
+        if self._may_be_read(key):
             raise Skipped(f"{name} is not replaced, because files may be read from it; choose a prefix outside the sources")
         if not self._options.overwrite:
             raise Skipped(f"{name} exists with another size or time; --overwrite replaces it")

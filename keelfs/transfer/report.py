@@ -7,13 +7,16 @@ import enum
 import errno
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.part import WHOLE, Part
 from keelfs.objects.object_store import ObjectStoreError
+
+if TYPE_CHECKING:
+    from keelfs.client.snapshot_diff import Change
 
 FAILURES_KEPT: Final = 100
 NO_SOURCE: Final = "not in a source of the volume"
@@ -32,12 +35,15 @@ class TransferOptions:
     dry_run: bool = False
     copy: bool = False  # import nothing in place
     part: Part = WHOLE  # of the paths below the prefix or the directory
+    changes: Sequence[Change] | None = None  # export only these, of the snapshot at `path`
+    delete: bool = False  # the objects of the removed files among them
 
 
 class Outcome(enum.StrEnum):
     IN_PLACE = "in_place"
     COPIED = "copied"
     UNCHANGED = "unchanged"
+    DELETED = "deleted"
     LEFT_OUT = "left_out"
     FAILED = "failed"
 

@@ -105,5 +105,10 @@ def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int) 
     bucket.connection.ask(Request("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), f"write {bucket.name(key)}")
 
 
+def delete(bucket: ForeignBucket, key: str) -> None:
+    with contextlib.suppress(ObjectMissing):
+        bucket.connection.ask(Request("DELETE", key), f"delete {bucket.name(key)}", bucket.name(key))
+
+
 def begin(bucket: ForeignBucket, key: str, mtime_ns: int) -> Upload:
     return _UPLOADS[bucket.place.scheme](bucket, key, mtime_ns)

@@ -216,6 +216,27 @@ def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path)
 
 
 @pytest.mark.usefixtures("only_moto")
+def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake: Lake, top: Path) -> None:
+    (top / "d").mkdir(parents=True)
+    for name in ("same", "d/written", "d/moved", "retyped"):
+        (top / name).write_bytes(b"1")
+        lake.put(f"p/{name}", b"old")
+    keelfs("snapshot", "create", str(top), "v1")
+    (top / "d/written").write_bytes(b"22")
+    (top / "d/moved").rename(top / "there")
+    (top / "retyped").unlink()
+    (top / "retyped").symlink_to("d/written")
+    keelfs("snapshot", "create", str(top), "v2")
+    export = partial(site.run, "export", top / ".snapshots/v2", lake.url("p"), "--since", "v1", "--overwrite")
+    assert files(export("--delete", "--dry-run")) == {"copied": 3, "deleted": 1}
+    assert files(export()) == {"copied": 3}
+    assert lake.get("p/d/moved") == b"old"
+    url = f"{site.cluster.url}/{top.name}@v2"
+    assert files(site.run("export", url, lake.url("p"), "--since", "v1", "--delete")) == {"unchanged": 3, "deleted": 1}
+    assert lake.sizes("") == {"p/same": 3, "p/d/written": 2, "p/there": 1, "p/retyped": 2}
+
+
+@pytest.mark.usefixtures("only_moto")
 def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: Lake, top: Path) -> None:
     (snapshot := top / "snapshots/1").joinpath("onnx").mkdir(parents=True)
     (top / "blobs").mkdir()

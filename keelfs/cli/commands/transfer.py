@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import re
 import time
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from keelfs.base.console import counted, emit_fields, emit_json, fail, say, show, size_text
+from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.part import Part
@@ -15,6 +18,9 @@ from keelfs.base.terminal import rate_progress
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.config.settings import settings
 from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions
+
+if TYPE_CHECKING:
+    from keelfs.client.snapshot_diff import Change
 
 _Bucket = Annotated[
     str, typer.Argument(metavar="BUCKET-URL", help="s3://bucket/prefix?endpoint=URL&region=NAME, gs://... or az://...")
@@ -65,6 +71,10 @@ def export_files(
     path: _Path,
     bucket: _Bucket,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace objects that have another size or time.")] = False,
+    since: Annotated[
+        str, typer.Option(metavar="OLD", help="Only the files that have changed since this snapshot. PATH must be a snapshot.")
+    ] = "",
+    delete: Annotated[bool, typer.Option("--delete", help="With --since: delete the objects of removed files.")] = False,
     dry_run: _DryRun = False,
     verbose: _Verbose = False,
     profile: _Profile = "",
@@ -73,10 +83,32 @@ def export_files(
     as_json: JsonOption = False,
 ) -> None:
     """Write files as plain objects below a prefix. After an interruption, the same command continues."""
+    if delete and not since:
+        raise ClientError("--delete needs --since, which tells the files that were removed", exit_code=ExitCode.USAGE)
     options = TransferOptions(
-        bucket, path, exports=True, profile=profile, jobs=jobs, overwrite=overwrite, dry_run=dry_run, part=Part.parse(part)
+        bucket,
+        path,
+        exports=True,
+        profile=profile,
+        jobs=jobs,
+        overwrite=overwrite,
+        dry_run=dry_run,
+        part=Part.parse(part),
+        changes=_changes(path, since) if since else None,
+        delete=delete,
     )
     _run(options, verbose=verbose, as_json=as_json)
+
+
+def _changes(path: str, since: str) -> list[Change]:
+    from keelfs.cli.commands.snapshot import with_snapshots
+    from keelfs.client.snapshot_diff import diff
+
+    named = re.fullmatch(r"(?:(.*)/)?\.snapshots/([^/]+)/*", path) or re.fullmatch(r"(.*[^/])@([^/]+)/*", path)
+    if named is None:
+        raise ClientError("--since needs a snapshot to export: URL@NAME, or PATH/.snapshots/NAME", exit_code=ExitCode.USAGE)
+    old, new = os.fsencode(since), os.fsencode(named[2])
+    return with_snapshots(named[1] or ".", "compare the snapshots", lambda at: diff(at, old, new))
 
 
 def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
