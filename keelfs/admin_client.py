@@ -139,10 +139,15 @@ class AdminClient:
 
     # dumps
 
-    def dump(self, volume: str, path: bytes) -> Iterator[bytes]:
-        """A dump of a volume or of a directory in it, piece by piece."""
-        for piece in self._pieces("Dump", admin_pb2.DumpRequest(volume=volume, path=path)):
+    def dump(self, volume: str, path: bytes, backup: str = "") -> Iterator[bytes]:
+        """A dump of a volume or of a directory in it, piece by piece. `backup`: dump the snapshot of this backup."""
+        for piece in self._pieces("Dump", admin_pb2.DumpRequest(volume=volume, path=path, backup=backup)):
             yield piece.data
+
+    def backup_snapshots(self, volume: str, *, create: Sequence[str] = (), delete: Sequence[str] = ()) -> dict[str, float]:
+        """Create and delete the snapshots of these backups. Returns the backups that have one, and its age in seconds."""
+        request = admin_pb2.BackupSnapshotsRequest(volume=volume, create=create, delete=delete)
+        return dict(self._call("BackupSnapshots", request, timeout_s=_LONG_S, reads=True).ages_s)
 
     def run_backup(self, volume: str) -> str:
         """Let the leader back up a volume; returns the backup as JSON."""

@@ -193,6 +193,8 @@ class Volume(_message.Message):
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
     TRASH_BYTES_FIELD_NUMBER: _builtins.int
     TRASH_INODES_FIELD_NUMBER: _builtins.int
+    CAN_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    HAS_BACKUP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     root: _builtins.int
@@ -208,6 +210,9 @@ class Volume(_message.Message):
     trash_bytes: _builtins.int
     trash_inodes: _builtins.int
     """removed, but not deleted yet; not part of bytes_used and inodes_used"""
+    can_snapshot: _builtins.bool
+    """BackupSnapshots works: the format has snapshots, and the volume can be changed here"""
+    has_backup_snapshots: _builtins.bool
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -229,10 +234,12 @@ class Volume(_message.Message):
         next_slice: _builtins.int = ...,
         trash_bytes: _builtins.int = ...,
         trash_inodes: _builtins.int = ...,
+        can_snapshot: _builtins.bool = ...,
+        has_backup_snapshots: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1781,21 +1788,95 @@ class DumpRequest(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
+    """below the volume's root; empty = all of it"""
+    backup: _builtins.str
+    """dump the snapshot of this backup instead of the present state"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
+        backup: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DumpRequest: _TypeAlias = DumpRequest  # noqa: Y015
+
+@_typing.final
+class BackupSnapshotsRequest(_message.Message):
+    """Creates and deletes the snapshots of these backups, by the backups' names. Repeating it changes nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    @_builtins.property
+    def create(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def delete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        create: _abc.Iterable[_builtins.str] | None = ...,
+        delete: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupSnapshotsRequest: _TypeAlias = BackupSnapshotsRequest  # noqa: Y015
+
+@_typing.final
+class BackupSnapshotsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AgesSEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    AGES_S_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ages_s(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]: ...
+    def __init__(
+        self,
+        *,
+        ages_s: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ages_s", b"ages_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupSnapshotsReply: _TypeAlias = BackupSnapshotsReply  # noqa: Y015
 
 @_typing.final
 class RunBackupRequest(_message.Message):

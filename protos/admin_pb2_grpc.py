@@ -155,6 +155,11 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupReply.FromString,
                 _registered_method=True)
+        self.BackupSnapshots = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/BackupSnapshots',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsReply.FromString,
+                _registered_method=True)
         self.BeginLoad = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/BeginLoad',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.BeginLoadRequest.SerializeToString,
@@ -377,6 +382,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def BackupSnapshots(self, request, context):
+        """they keep the data of backups
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BeginLoad(self, request, context):
         """the same dump again: where it is to go on
         """
@@ -587,6 +599,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RunBackup,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupReply.SerializeToString,
+            ),
+            'BackupSnapshots': grpc.unary_unary_rpc_method_handler(
+                    servicer.BackupSnapshots,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsReply.SerializeToString,
             ),
             'BeginLoad': grpc.unary_unary_rpc_method_handler(
                     servicer.BeginLoad,
@@ -1302,6 +1319,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/RunBackup',
             keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.RunBackupReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BackupSnapshots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/BackupSnapshots',
+            keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,6 +65,8 @@ class AdminStub:
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
     """the leader writes a dump to the volume's store"""
+    BackupSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BackupSnapshotsRequest, _admin_pb2.BackupSnapshotsReply]
+    """they keep the data of backups"""
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
     """the same dump again: where it is to go on"""
     LoadNodes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoadNodesRequest, _admin_pb2.LoadProgress]
@@ -126,6 +128,8 @@ class AdminAsyncStub(AdminStub):
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
     """the leader writes a dump to the volume's store"""
+    BackupSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.BackupSnapshotsRequest, _admin_pb2.BackupSnapshotsReply]  # type: ignore[assignment]
+    """they keep the data of backups"""
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
     """the same dump again: where it is to go on"""
     LoadNodes: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoadNodesRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -328,6 +332,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RunBackupReply, _abc.Awaitable[_admin_pb2.RunBackupReply]]:
         """the leader writes a dump to the volume's store"""
+
+    @_abc_1.abstractmethod
+    def BackupSnapshots(
+        self,
+        request: _admin_pb2.BackupSnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.BackupSnapshotsReply, _abc.Awaitable[_admin_pb2.BackupSnapshotsReply]]:
+        """they keep the data of backups"""
 
     @_abc_1.abstractmethod
     def BeginLoad(

@@ -25,7 +25,7 @@ from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
 from keelfs.metaserver.activity.usage import usage_of
-from keelfs.metaserver.admin import inode_info, recent_trash, status, summaries, trash_admin
+from keelfs.metaserver.admin import backup_snapshots, inode_info, recent_trash, status, summaries, trash_admin
 from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
@@ -230,6 +230,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             loading=volume.loading,
             next_slice=status.next_slice(self._txn),
             quarantine=None if held is None else status.told_quarantine(volume.name, held),
+            can_snapshot=held is None and backup_snapshots.are_possible(self._txn),
+            has_backup_snapshots=backup_snapshots.exist(self._txn, volume),
         )
 
     # --- dumps ---
@@ -246,6 +248,18 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         self._leader_state()
         await self._reported(request.volume)
         return admin_pb2.RunBackupReply(backup_json=await self._dumps.back_up(self._find(request.volume).name))
+
+    @answering
+    async def BackupSnapshots(self, request: admin_pb2.BackupSnapshotsRequest, call: Call) -> admin_pb2.BackupSnapshotsReply:
+        leader_state = self._leader_state()
+        await self._current()
+        volume = self._find(request.volume)
+        for name in request.create:
+            await backup_snapshots.create(leader_state, volume, name, call.identity)
+        for name in request.delete:
+            await backup_snapshots.delete(self._txn, leader_state, volume, name, call.identity)
+        ages_s = await backup_snapshots.ages_s(self._txn, volume, self._resources.time.steady_ns())
+        return admin_pb2.BackupSnapshotsReply(ages_s=ages_s)
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:

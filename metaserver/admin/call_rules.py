@@ -100,7 +100,7 @@ _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "CreateVolume DestroyVolume Restore Repair AddGrant RevokeGrant Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
-    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall", Rule()),
+    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),

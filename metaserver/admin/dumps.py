@@ -51,7 +51,7 @@ class Dumps:
         self._backing_up = asyncio.Lock()
 
     async def dump(self, request: admin_pb2.DumpRequest) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
-        """A dump of the state as it is now or a little later, at one index. Raises AdminError, FsError."""
+        """A dump of the state as it is now or a little later, or of a backup's snapshot. Raises AdminError, FsError."""
         resources = self._resources
         if len(request.path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
@@ -66,7 +66,8 @@ class Dumps:
         try:
             await resources.pressure.checkpoint_now()  # the process reads the state from disk
             arguments = (str(resources.config.data_dir / "state"), volume.name, request.path.hex(), resources.cluster_id())
-            command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments)
+            backup = request.backup[: wire.PATH_BYTES_MAX].encode().hex()
+            command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments, backup)
             async with asyncio.timeout(DUMP_LIFE_S), child_process.running(command, piped=True) as process:
                 while data := await process.read(PIECE_BYTES):
                     yield admin_pb2.DumpPiece(data=data)

@@ -1,8 +1,7 @@
 """The backup status of volumes, read from the replicated state, so that every node can report it.
 
 The process that makes a backup records its time or its error in the volume's settings (keelfs/admin/backup/backup_rounds.py).
-The
-server itself never accesses a store.
+The server itself never accesses a store.
 """
 
 from __future__ import annotations
@@ -14,12 +13,25 @@ from typing import Final
 from keelfs.core import reads
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.model import Volume
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.txn import ReadTxn
 from keelfs.protos import admin_pb2
 
 #: A backup is late when two intervals and this much more have passed. Servers check every ten minutes.
 _SLACK_S: Final = 900
 _INTERVAL_DEFAULT_S: Final = 3600
+
+
+def snapshot_name(backup: str) -> bytes:
+    """The name in `.snapshots` of the volume's root."""
+    return b"backup-" + backup.encode()
+
+
+def snapshot_of(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
+    """The snapshot that keeps the data of a backup, if there is one."""
+    one = catalog.by_name(txn, volume.id, volume.root, snapshot_name(backup)[:256])
+    return one if one is not None and one.scope is Scope.BACKUP else None
 
 
 def of_volumes(txn: ReadTxn, now_s: int) -> Iterator[admin_pb2.VolumeBackup]:

@@ -45,6 +45,7 @@ EXPECTED = {
     "Admin.RevokeGrant": ("", {"name": "eve"}),
     "Admin.Dump": ("", VOL),
     "Admin.RunBackup": ("operator", VOL),
+    "Admin.BackupSnapshots": ("", VOL),
     "Admin.BeginLoad": ("", {"name": "loaded"}),
     "Admin.LoadNodes": ("", {"volume_id": 1}),
     "Admin.FinishLoad": ("", {"volume_id": 1}),

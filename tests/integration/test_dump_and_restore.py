@@ -7,6 +7,7 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import time
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,50 @@ def keep_house(url: str) -> None:
     """What administrators run now and then: nothing of it may touch what a volume needs."""
     keelfs("gc", url, "--delete", "--older-than", "0s")
     keelfs("fsck", url)
+
+
+@pytest.mark.soak
+def test_the_oldest_backup_has_every_byte_whatever_happened_since(home: Path) -> None:
+    store = f"file://{home}/objects"
+    first, second = home / "first", home / "second"
+    first.mkdir()
+    second.mkdir()
+    with Cluster(first, store=store) as lost:
+        root = lost.start_mounted()
+        fill(root, seed=1)
+        (root / "scratch").mkdir()
+        subprocess.run(["chattr", "+d", root / "scratch"], check=True)
+        os.link(root / "big", root / "scratch" / "big")
+        (root / "scratch" / "checkpoint").write_bytes(os.urandom(2_000_000))
+        left_out = wait_for(lambda: list((home / "objects").rglob("*_0_2000000")), "the upload")
+        (root / "d1" / "closed, not synced").write_bytes(os.urandom(300_000))
+        keelfs("volume", "backup", "run", lost.url)
+        shutil.rmtree(root / "scratch")
+        wanted = seen(root)
+        wait_for(lambda: not left_out[0].exists(), "the data that was left out to go")
+        with open(root / "big", "r+b") as file:
+            file.write(os.urandom(6 << 20))
+        for name in ("d1", "d2", "d3"):  # fewer inodes remain than the backup has
+            shutil.rmtree(root / name)
+        sync_file_system(root)
+        oldest = backups(store)[0]["name"]
+        assert os.listdir(root / ".snapshots") == [f"backup-{oldest}"]
+        with lost.admin() as client:
+            dump_file.write(client.dump(VOLUME, b"", oldest), home / "late", replace=False, advance=lambda *_: None)
+        assert dump_file.describe(str(home / "late"), verify=True)["files"] == backups(store)[0]["files"]
+        keelfs("compact", lost.url)
+        keelfs("volume", "backup", "run", lost.url)
+        wait_for(lambda: not json.loads(keelfs("volume", "show", lost.url, "--json").stdout)["slices_doomed"], "the deletes")
+        keep_house(lost.url)
+        lost.server.kill()
+        lost.kill_mount("mnt")
+    shutil.rmtree(first)
+
+    with Cluster(second, store=store) as found:
+        found.server.start()
+        keelfs("volume", "backup", "restore", store, found.url, "--adopt", "--backup", oldest)
+        keep_house(found.url)
+        assert seen(found.mount("mnt")) == wanted
 
 
 def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:

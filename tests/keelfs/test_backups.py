@@ -5,7 +5,8 @@ from __future__ import annotations
 import io
 import json
 import os
-from collections.abc import Iterator
+import shutil
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -110,9 +111,75 @@ class Cluster:
             self.found.settings_json = json.dumps(json.loads(self.found.settings_json) | self.noted[name])
         return self.found
 
-    def dump(self, volume: str, path: bytes) -> Iterator[bytes]:
+    def dump(self, volume: str, path: bytes, backup: str = "") -> Iterator[bytes]:
         self.dumps += 1
         return pieces(dump(self.dumps))
+
+
+class WithSnapshots(Cluster):
+    """A cluster of format 8."""
+
+    def __init__(self, store: LocalDir, **settings: int) -> None:
+        super().__init__(store, **settings)
+        self.found.can_snapshot = self.found.has_backup_snapshots = True
+        self.snapshots: dict[str, float] = {}  # when each was created
+        self.now_s = 0.0
+
+    def backup_snapshots(self, volume: str, *, create: Sequence[str] = (), delete: Sequence[str] = ()) -> dict[str, float]:
+        self.snapshots = {name: then_s for name, then_s in self.snapshots.items() if name not in delete}
+        self.snapshots |= dict.fromkeys(create, self.now_s)
+        return {name: self.now_s - then_s for name, then_s in self.snapshots.items()}
+
+    def round_at(self, hour: float) -> str:
+        """Returns the error."""
+        self.now_s = hour * HOUR
+        return "".join(done.error for done in backup_rounds.run(self, self.now_s, due_only=True))  # type: ignore[arg-type]
+
+
+def test_the_default_count_covers_a_week_at_any_hour() -> None:
+    kept: list[backups.Backup] = []
+    for hour in range(12 * 24):
+        kept.append(backups.Backup(str(hour), "v", "v", 0, hour * HOUR, 0, 0, 0, 0, 0, hour, keeps_data=True))
+        old = backups.expired(kept, backup_rounds.COUNT_DEFAULT)
+        kept = [one for one in kept if one not in old]
+        ages = [hour - one.number for one in kept]
+        assert len(kept) == min(hour + 1, 24)
+        assert set(range(min(hour, 16))) <= set(ages)
+        assert min(hour, 7 * 24) <= ages[0] < 8 * 24
+
+
+def test_a_backup_without_a_snapshot_has_only_the_fields_of_the_first_release(store: LocalDir) -> None:
+    made = backups.save(store, "v", pieces(dump()), 0.0)
+    assert "keeps_data" not in json.loads(bytes(store.get(f"{made.start}complete")))
+
+
+def test_a_snapshot_lasts_as_long_as_its_backup(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = WithSnapshots(store, backup_count=3)
+    assert not cluster.round_at(1)
+    cluster.snapshots["under way, or crashed"] = 1.5 * HOUR
+    for hour in (2, 3):
+        assert not cluster.round_at(hour)
+        assert set(cluster.snapshots) == {"under way, or crashed", *backups.names(store, "v")}
+    assert not cluster.round_at(4)
+    assert [one.created_s / HOUR for one in backups.find(store)] == [1, 3, 4]
+    assert set(cluster.snapshots) == backups.names(store, "v")
+    monkeypatch.setattr(cluster, "dump", lambda *_: pieces(dump()[:-1]))
+    assert "incomplete" in cluster.round_at(5)
+    assert set(cluster.snapshots) == backups.names(store, "v")
+
+
+@pytest.mark.parametrize("interval_s", [0, 3600])
+def test_backups_that_are_out_of_sight_keep_their_data_for_a_week(store: LocalDir, tmp_path: Path, interval_s: int) -> None:
+    cluster = WithSnapshots(store, backup_count=2)
+    assert not cluster.round_at(1)
+    (first,) = cluster.snapshots
+    cluster.set_volume("v", json.dumps({"backup_interval_s": interval_s}))
+    shutil.rmtree(tmp_path / "objects" / "_backups")
+    for hour in (5, 10, 7 * 24):
+        assert not cluster.round_at(hour)
+        assert first in cluster.snapshots
+    assert not cluster.round_at(9 * 24)
+    assert set(cluster.snapshots) == backups.names(store, "v")
 
 
 def test_backups_go_on_after_a_clock_that_was_ahead_is_corrected(store: LocalDir) -> None:

@@ -3,6 +3,9 @@
 The leader does this from its own state. Every few minutes its server starts `keelfs volume backup run --due` as a separate
 process, which requests the dumps from that node and writes them to the volumes' stores. So nothing in the server waits for a
 store. Credentials for the stores come from the server's environment.
+
+A backup is the dump of a snapshot, which keeps its data. The snapshot is created before the backup, and deleted after it. So a
+crash can leave a snapshot without a backup, which a later round deletes, but no backup without its snapshot.
 """
 
 from __future__ import annotations
@@ -13,8 +16,8 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import closing
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -24,6 +27,7 @@ from keelfs.admin.stores.store_owner import claim
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.objects.object_store import ObjectStore
 from keelfs.objects.stores import is_local, open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
@@ -33,6 +37,11 @@ INTERVAL_DEFAULT_S: Final = 3600
 COUNT_DEFAULT: Final = 24
 #: The first check comes early, so that the operator sees missing credentials soon.
 FIRST_S: Final = 30.0
+#: A younger snapshot may belong to a backup that is being written. The server ends a dump after half of this time.
+UNDER_WAY_S: Final = 7200.0
+#: A snapshot that is older than all backups in the store stays this long. Its backup may be in an earlier store, or on a disk
+#: that is not mounted at the moment.
+UNSEEN_S: Final = backups.DAILY_MAX * 86400.0
 _ERROR_MAX: Final = 500
 _log = get_logger(__name__)
 
@@ -57,7 +66,10 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
             continue
         fields = json.loads(volume.settings_json)
         interval_s, last_s = fields.get("backup_interval_s", INTERVAL_DEFAULT_S), fields.get("backup_last_s", 0)
-        if due_only and (not interval_s or (last_s and _is_recent(last_s, now_s, interval_s))):
+        if due_only and not interval_s:
+            _release_without_backup(client, volume)
+            continue
+        if due_only and last_s and _is_recent(last_s, now_s, interval_s):
             continue
         try:
             done = _one(client, volume, now_s, interval_s if due_only else 0)
@@ -95,24 +107,65 @@ def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:
 def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
     """Back up one volume, unless its store has a backup that is younger than the interval. For a volume without a backup, this
     check also shows early that the store cannot be reached."""
-    settings = VolumeSettings.parse(volume.settings_json)
     if interval_s and volume.HasField("quarantine"):
         raise ClientError("the volume is damaged; its backups are kept, and new ones are made after the volume is repaired")
-    if is_local(settings.store_url) and not os.path.isdir(unquote(urlsplit(settings.store_url).path)):
-        raise ClientError(
-            f"the store {settings.store_url} is not on this machine; run 'keelfs volume backup run' on the machine that has it"
-        )
-    prefix = settings.objects(volume.name).prefix
-    with closing(open_store(settings.store_url)) as store:
-        claim(client, volume, store)
+    with _store_of(client, volume) as (store, prefix):
         if interval_s:
             times_s = [volume.created_ns / 1e9, *(one.created_s for one in backups.find(store, prefix)[-1:])]
             if any(_is_recent(then_s, now_s, interval_s) for then_s in times_s):
                 return Done(volume.name, None, 0, "")
-        made = backups.save(store, prefix, client.dump(volume.name, b""), now_s)
+        made = _save(client, volume, store, prefix, now_s)
         count = json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)
         pruned = backups.prune(store, prefix, max(count, 1))
+        if volume.can_snapshot:
+            _release(client, volume.name, store, prefix, {one.name for one in pruned})
         return Done(volume.name, made, len(pruned), "")
+
+
+@contextmanager
+def _store_of(client: AdminClient, volume: admin_pb2.Volume) -> Iterator[tuple[ObjectStore, str]]:
+    """The volume's store and its prefix there. Raises ClientError unless this cluster owns the objects."""
+    settings = VolumeSettings.parse(volume.settings_json)
+    if is_local(settings.store_url) and not os.path.isdir(unquote(urlsplit(settings.store_url).path)):
+        raise ClientError(
+            f"the store {settings.store_url} is not on this machine; run 'keelfs volume backup run' on the machine that has it"
+        )
+    with closing(open_store(settings.store_url)) as store:
+        claim(client, volume, store)
+        yield store, settings.objects(volume.name).prefix
+
+
+def _save(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str, now_s: float) -> Backup:
+    if not volume.can_snapshot:
+        return backups.save(store, prefix, client.dump(volume.name, b""), now_s)
+    name = backups.new_name(now_s)
+    try:
+        client.backup_snapshots(volume.name, create=[name])
+        return backups.save(store, prefix, client.dump(volume.name, b"", name), now_s, name)
+    except ClientError:
+        with suppress(ClientError):  # the first error is the one to report
+            _release(client, volume.name, store, prefix, [name])
+        raise
+
+
+def _release(client: AdminClient, volume: str, store: ObjectStore, prefix: str, ended: Collection[str] = ()) -> None:
+    """Delete the snapshots that have no backup in the store, and will get none. `ended`: backups that nobody is writing."""
+    ages_s = client.backup_snapshots(volume)
+    stored = backups.names(store, prefix)
+    oldest_s = max([age_s for name, age_s in ages_s.items() if name in stored], default=0.0)
+    settled = {name for name, age_s in ages_s.items() if UNDER_WAY_S < age_s < oldest_s or age_s > UNSEEN_S or name in ended}
+    if unused := settled - stored:
+        client.backup_snapshots(volume, delete=sorted(unused))
+
+
+def _release_without_backup(client: AdminClient, volume: admin_pb2.Volume) -> None:
+    """While backups are off, those that somebody removes from the store must still lose their snapshots."""
+    if volume.can_snapshot and volume.has_backup_snapshots:
+        try:
+            with _store_of(client, volume) as (store, prefix):
+                _release(client, volume.name, store, prefix)
+        except (ClientError, ValueError) as error:
+            _log.warning("the snapshots of removed backups could not be deleted", volume=volume.name, why=str(error))
 
 
 def _note(client: AdminClient, fields: dict[str, Any], done: Done, now_s: float) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import re
+import secrets
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 FOLDER: Final = "_backups"
 PART_BYTES: Final = 16 << 20
 ABANDONED_S: Final = 86400.0
+#: Today's and seven more, so that the oldest is at least a week old.
+DAILY_MAX: Final = 8
+_DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/([0-9]{{8}}T[0-9]{{6}}Z_[0-9a-f]{{8}})/({_COMPLETE}|[0-9]+)")
@@ -50,23 +54,28 @@ class Backup:
     parts: int
     size: int
     number: int = 0  # higher than those of the volume's earlier backups; their times may come from a wrong clock
+    keeps_data: bool = False  # it was dumped from a snapshot, which exists as long as the backup
 
     @property
     def start(self) -> str:
         return f"{FOLDER}/{self.prefix}/{self.name}/"
 
 
-def save(store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float) -> Backup:
-    """Store a dump that comes in pieces, and verify it on the way. Raises ObjectStoreError, ClientError."""
+def new_name(now_s: float) -> str:
+    """A name that no other backup has."""
+    return f"{datetime.fromtimestamp(now_s, UTC):{_STAMP}}_{secrets.token_hex(4)}"
+
+
+def save(store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float, snapshot: str = "") -> Backup:
+    """Store a dump that comes in pieces, and verify it on the way. `snapshot`: the `new_name` under which the dump's snapshot
+    was created, if it has one. Raises ObjectStoreError, ClientError."""
     spool, number = _Spool(pieces), 1 + max([one.number for one in find(store, prefix)], default=0)
-    header, end, start, parts, size = Header(), End(), "", 0, 0
-    name = ""
+    name = snapshot or new_name(now_s)
+    header, end, start, parts, size = Header(), End(), f"{FOLDER}/{prefix}/{name}/", 0, 0
     try:
         for frame in dump_frames.frames(spool.read):
             if frame.kind == dump_frames.HEADER:
                 header = Header.FromString(frame.message)
-                name = f"{datetime.fromtimestamp(now_s, UTC):{_STAMP}}_{header.id[:8]}"
-                start = f"{FOLDER}/{prefix}/{name}/"
             elif frame.kind == dump_frames.END:
                 end = End.FromString(frame.message)
             if spool.taken >= PART_BYTES:
@@ -75,10 +84,12 @@ def save(store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float)
     except (DumpDamaged, DecodeError) as error:
         raise ClientError(f"the server sent an incomplete or damaged dump: {error}") from error
     size += _put(store, f"{start}{parts}", spool)
-    made = Backup(
-        *(name, prefix, header.volume, header.index, now_s), end.files, end.directories, end.bytes, parts + 1, size, number
-    )
-    store.put(f"{start}{_COMPLETE}", [json.dumps(asdict(made)).encode()])
+    counts = end.files, end.directories, end.bytes, parts + 1, size
+    made = Backup(name, prefix, header.volume, header.index, now_s, *counts, number, bool(snapshot))
+    facts = asdict(made)
+    if not snapshot:
+        del facts["keeps_data"]  # release 0.2.0 ignores a backup with a field that it does not know
+    store.put(f"{start}{_COMPLETE}", [json.dumps(facts).encode()])
     return made
 
 
@@ -96,6 +107,12 @@ def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     return sorted(found, key=lambda one: (last_s[one.prefix], one.prefix))
 
 
+def names(store: ObjectStore, prefix: str) -> set[str]:
+    """The complete backups of a volume, including those that this release cannot read. Raises ObjectStoreError."""
+    matches = [_KEY.fullmatch(info.key) for info in store.list(f"{FOLDER}/{prefix}/")]
+    return {match[2] for match in matches if match is not None and match[3] == _COMPLETE}
+
+
 def _facts(raw: bytes) -> Backup | None:
     try:
         found: dict[str, Any] = json.loads(raw)
@@ -110,12 +127,21 @@ def read(store: ObjectStore, backup: Backup) -> Iterator[bytes]:
         yield bytes(store.get(f"{backup.start}{number}"))
 
 
+def expired(backups: list[Backup], keep: int) -> list[Backup]:
+    """All but `keep` of a volume's backups, which come oldest first. A third of those that stay, up to DAILY_MAX, are the first
+    ones of the last days (UTC) that keep their data. The others are the newest."""
+    firsts: dict[float, str] = {}
+    for one in backups:
+        if one.keeps_data:
+            firsts.setdefault(one.created_s // _DAY_S, one.name)
+    daily = [*reversed(firsts.values())][: min(keep // 3, DAILY_MAX)]
+    others = [one for one in backups if one.name not in daily]
+    return others[: max(len(backups) - keep, 0)]
+
+
 def prune(store: ObjectStore, prefix: str, keep: int) -> list[Backup]:
-    """Remove all but the newest `keep` backups of a volume, and abandoned ones; returns the removed ones. Raises
-    ObjectStoreError.
-    """
-    backups = find(store, prefix)
-    old = backups[: max(len(backups) - keep, 0)]
+    """Remove the `expired` backups of a volume, and abandoned ones; returns the expired ones. Raises ObjectStoreError."""
+    old = expired(find(store, prefix), keep)
     for one in old:
         store.delete([f"{one.start}{_COMPLETE}"])  # first: this marks the backup as incomplete
         store.delete([f"{one.start}{number}" for number in range(one.parts)])

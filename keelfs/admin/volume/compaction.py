@@ -66,7 +66,7 @@ class Report:
         self.failures: list[tuple[bytes, str]] = []
         self.skipped_packs = 0
         self.has_trash = False
-        self.affects_backups = False  # the volume has backups, and they may refer to objects that this run replaces
+        self.affects_backups = False  # the newest backup has no snapshot, and may refer to objects that this run replaces
         self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
 
     def add(self, files: set[int], gain: Gain) -> None:
@@ -279,15 +279,16 @@ async def compact(
         compaction.report.has_trash = await _trash(meta) is not None
         report = await compaction.run(meta, start, advance)
         if report.gain.copied_bytes:
-            report.affects_backups = await asyncio.to_thread(_may_have_backups, meta.settings, volume.volume)
+            report.affects_backups = await asyncio.to_thread(_may_harm_backups, meta.settings, volume.volume)
         return report
 
 
-def _may_have_backups(settings: VolumeSettings, volume: str) -> bool:
-    """Asks the store, because the user may have no access to the admin port."""
+def _may_harm_backups(settings: VolumeSettings, volume: str) -> bool:
+    """Whether the newest backup lacks a snapshot. Asks the store, because the user may have no access to the admin port."""
     try:
         with contextlib.closing(open_store(settings.store_url)) as store:
-            return bool(backups.find(store, settings.objects(volume).prefix))
+            found = backups.find(store, settings.objects(volume).prefix)
+            return bool(found) and not found[-1].keeps_data
     except ObjectStoreError:
         return True
 

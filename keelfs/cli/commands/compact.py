@@ -27,7 +27,7 @@ from keelfs.config.target import inode_at, settings_for
 if TYPE_CHECKING:
     from keelfs.admin.volume.compaction import Report, Start
 
-_OLD_BACKUPS: Final = "older backups lose the data that compaction moves, once the servers' --delete-delay has passed"
+_OLD_BACKUPS: Final = "older backups without a snapshot lose the data that compaction moves, after the servers' --delete-delay"
 
 
 def compact(
@@ -47,7 +47,7 @@ def compact(
 ) -> None:
     """Defragment a file or directory tree, and free unused space in its objects. Files may be in use.
 
-    Older backups and dumps lose the data that this moves. If the volume has backups, the command makes a new one.
+    Snapshots and backups keep the old objects until they are deleted. Older dumps lose the data that this moves.
     """
     configure_logs("warning", settings().log_format, None)
     if reencrypt and copy_sources:

@@ -196,6 +196,11 @@ def space(txn: ReadTxn, volume: int, number: int) -> Usage:
     return budgets.NOTHING if value is None else decode_space(value)
 
 
+def saved_inodes(txn: ReadTxn, volume: int) -> int:
+    """How many versions of inodes a volume's snapshots have saved, including deleted snapshots."""
+    return sum([decode_space(value).inodes for _, value in txn.scan(keys.snapshot_space(volume, 0)[:-8])])
+
+
 # --- writing ------------------------------------------------------------------------------------------------------------
 
 
