@@ -66,6 +66,7 @@ nav:
           - guides/encrypt-a-volume.md
       - Machine learning:
           - guides/train-a-model.md
+          - guides/snapshots.md
           - guides/load-models.md
       - Without a mount:
           - guides/python.md

@@ -114,6 +114,7 @@ def script_of(blocks: list[Block]) -> str:
 def marks_of(document: str) -> list[pytest.MarkDecorator]:
     """`make test` follows the guides for users and operators, and the soak also the examples that explain concepts."""
     marks = {"docs/concepts/": pytest.mark.soak, "docs/concepts/leases.md": pytest.mark.leases}
+    marks["docs/guides/snapshots.md"] = pytest.mark.soak  # `make test` has no time left
     return [mark for start, mark in marks.items() if document.startswith(start)]
 
 

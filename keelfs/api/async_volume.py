@@ -30,6 +30,7 @@ from keelfs.client.attr import mode_of
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
 from keelfs.client.snapshot_diff import Change, diff
+from keelfs.client.snapshot_restore import Restored, Wanted, restore
 from keelfs.client.snapshots import Snapshot, Snapshots
 from keelfs.client.volume_url import VolumeUrl
 
@@ -472,6 +473,23 @@ class AsyncVolume:
     async def snapshot_schedule(self, path: AnyPath = "/") -> dict[str, int]:
         """The counts `hourly`, `daily` and `weekly` of a directory's schedule. All are 0 if it has none."""
         return await self._with_snapshots(path, Snapshots.schedule, writes=False)
+
+    @on_loop
+    async def restore_snapshot(
+        self, path: AnyPath, name: str, files: Iterable[AnyPath] = (), *, to: AnyPath | None = None
+    ) -> Restored:
+        """Put `files` back as they were, or the whole directory, as `keelfs snapshot restore` does. `files` start at `path`.
+        `to` is a new name for one of them, or for the directory; then nothing else changes. It follows no symbolic links."""
+        if isinstance(files, str | bytes):
+            raise TypeError("files must be a list of paths")
+        with OsErrors(path, to):
+            paths = await self._paths()
+            paths.require_writable()
+            await paths.files.syncfs()
+            top, place = self._connection.config.url.subdir, None if to is None else encoded(to)
+            wanted = Wanted(top, encoded(path), os.fsencode(name), [*map(encoded, files)], place)
+            async with paths.client.second_session() as meta:
+                return await restore(meta, cred_of(paths.caller), wanted)
 
     @on_loop
     async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]], *, writes: bool = True) -> T:

@@ -28,10 +28,13 @@ from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from keelfs.api.options import Config
     from keelfs.client.assembly import DataParts
     from keelfs.client.volume_url import VolumeUrl
@@ -76,6 +79,17 @@ class Client:
         await self._stack.aclose()
         if self.files.has_lost:
             raise FsError(errno.EIO, "not all written data could be stored")
+
+    @contextlib.asynccontextmanager
+    async def second_session(self) -> AsyncIterator[MetaClient]:
+        """A session for changes that bypass the caches. The leader invalidates them only for the changes of other sessions."""
+        name = f"{socket.gethostname()}: Python (process {os.getpid()})"
+        timeouts = Timeouts(full_s=0.0, close_s=1.0)
+        meta = await MetaClient.connect(self.config.url, name, access=self.config.access, timeouts=timeouts)
+        try:
+            yield meta
+        finally:
+            await meta.close()
 
     @property
     def is_read_only(self) -> bool:

@@ -215,6 +215,7 @@ class Volume:
     release_snapshot = blocking(AsyncVolume.release_snapshot)
     schedule_snapshots = blocking(AsyncVolume.schedule_snapshots)
     snapshot_schedule = blocking(AsyncVolume.snapshot_schedule)
+    restore_snapshot = blocking(AsyncVolume.restore_snapshot)
     getxattr = blocking(AsyncVolume.getxattr)
     setxattr = blocking(AsyncVolume.setxattr)
     listxattr = blocking(AsyncVolume.listxattr)

@@ -61,6 +61,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "snapshot hold": Runs("snapshot.hold", _TLS_TOKEN),
         "snapshot release": Runs("snapshot.release", _TLS_TOKEN),
         "snapshot schedule": Runs("snapshot.schedule", _TLS_TOKEN),
+        "snapshot restore": Runs("snapshot_restore.restore", _TLS_TOKEN),
         "watch": Runs("watch.watch", _TLS),
         "warmup": Runs("warmup.warmup"),
         "import": Runs("transfer.import_objects", _DATA),

@@ -45,9 +45,10 @@ class Snapshots:
     path: bytes
     ino: int
 
-    async def create(self, name: bytes) -> None:
+    async def create(self, name: bytes) -> int:
+        """Returns the snapshot's number."""
         create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, cred=self.cred)
-        await self.meta.change(pb.Request(create_snapshot=create))
+        return (await self.meta.change(pb.Request(create_snapshot=create))).first
 
     async def all(self) -> list[Snapshot]:
         """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first."""

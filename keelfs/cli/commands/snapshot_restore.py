@@ -1,0 +1,71 @@
+"""`keelfs snapshot restore`."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from dataclasses import replace
+from typing import Annotated
+
+import typer
+
+from keelfs.admin.volume.own_trash import attach_nearest
+from keelfs.base.console import emit_json, say
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.shared_options import JsonOption
+from keelfs.cli.commands.snapshot import PathArgument
+from keelfs.client import snapshot_restore
+from keelfs.client.snapshot_restore import Restored, Wanted
+from keelfs.config.target import settings_for, volume_path
+from keelfs.protos import meta_pb2 as pb
+
+
+def restore(
+    target: PathArgument,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the snapshot.")],
+    files: Annotated[
+        list[str] | None, typer.Argument(metavar="[FILE]...", help="Files or directories, relative to PATH. Default: all.")
+    ] = None,
+    to: Annotated[
+        str | None, typer.Option("--to", metavar="PATH|URL", help="Restore under this new name, and change nothing else.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Put files or a whole directory back as a snapshot has them, without copying data.
+
+    In place, it also removes what the snapshot lacks. Before it replaces or removes anything, it creates another snapshot."""
+    try:
+        done = asyncio.run(_restore(target, name, files or [], to))
+    except FsError as error:
+        code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
+        why = (
+            f"{to} exists; name a new place" if to and error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
+        )
+        raise ClientError(
+            f"cannot restore the snapshot {name} of {target}: {why}", exit_code=code, errno=error.errno
+        ) from error
+    if as_json:
+        emit_json(done._asdict())
+    elif to is not None:
+        say(f"{to} is restored from the snapshot {name}")
+    else:
+        undo = f"; the snapshot {done.undo} has the state before" if done.undo else ""
+        say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
+
+
+async def _restore(target: str, name: str, files: list[str], to: str | None) -> Restored:
+    (url, path), (other, place) = volume_path(target), volume_path(to or target)
+    if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
+        raise FsError(errno.EXDEV, f"{to} is in another volume; copy from .snapshots with cp")
+    path, place = path.strip(b"/"), place.strip(b"/")
+    common = replace(url, subdir=os.path.commonpath([path, place]))  # a grant may allow no more
+    meta, top = await attach_nearest(common, settings_for(target).access(url.addresses), "snapshot restore")
+    try:
+        cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+        below = None if to is None else place[len(top) :]
+        wanted = Wanted(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
+        return await snapshot_restore.restore(meta, cred, wanted)
+    finally:
+        await meta.close()

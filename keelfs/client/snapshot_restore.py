@@ -1,0 +1,349 @@
+"""Restores files and trees from a snapshot with clones, over a session without caches. For the command and the Python API.
+
+In place, a walk compares the snapshot with the live tree, and keeps every directory that both have. It goes by inode number,
+so no symbolic link can redirect it. It keeps no state of its own: after a crash, the next run continues from what it finds.
+
+Before the first change that loses something, it creates the *undo snapshot*. It removes or replaces only what that one has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import secrets
+import stat
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.base.errors import FsError
+from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, mode_of, parse, times_of
+from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
+from keelfs.client.snapshots import Snapshots
+from keelfs.core.inode import xattrs
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import wide_times
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_client import MetaClient
+
+_Names = tuple[bytes, ...]
+
+#: The start of a clone's name until it replaces a file.
+STAGED: Final = b".keelfs-restore-"
+_PAGE: Final = 1024
+
+
+class Restored(NamedTuple):
+    """`restored`: the files and whole trees that were put back. `removed`: the files and directories that had to go. `undo`:
+    the name of the snapshot that has what was replaced or removed, or empty if nothing was."""
+
+    restored: int
+    removed: int
+    undo: str
+
+
+class Wanted(NamedTuple):
+    """`path` and `to` start at the session's root, which is `top` in the volume. `files` start at `path`; none means all."""
+
+    top: bytes
+    path: bytes
+    name: bytes
+    files: Sequence[bytes]
+    to: bytes | None
+
+
+async def restore(meta: MetaClient, cred: pb.Cred, wanted: Wanted) -> Restored:
+    """Raises FsError, whose detail names the file and the undo snapshot."""
+    if (terms := meta.terms).squash:
+        cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups, enforce=True)
+    tree, path = _Tree(meta, cred), _names(wanted.path)
+    files = _outermost([_names(one) for one in wanted.files])
+    if wanted.to is not None and len(files) > 1:
+        raise FsError(errno.EINVAL, "only one file or directory can be restored to another place")
+    live = await tree.directory(path)
+    at = Snapshots(meta, cred, b"/" + b"/".join(_names(wanted.top) + path), live)
+    snapshot = await at.find(wanted.name)
+    root = await tree.getattr(snapshot.root)
+    ways = [await tree.way(root, names) for names in files]  # a wrong name must fail before anything changes
+    if wanted.to is not None:
+        if not (to := _names(wanted.to)):
+            raise FsError(errno.EEXIST, "the new place exists; name one that does not")
+        await tree.clone(ways[0][-1], await tree.parent_of(to), to[-1])
+        return Restored(1, 0, "")
+    walk = _Walk(tree, at, catalog.LEFT_OUT[catalog.Scope.BACKUP if snapshot.backup else catalog.Scope.USER])
+    for names, way in zip(files, ways, strict=True):
+        if not live:
+            await walk.run(partial(walk.descend, await tree.parent_of(path), (path[-1], *names), way))
+        elif names:
+            await walk.run(partial(walk.descend, live, names, way[1:]))
+        else:
+            await walk.run(partial(walk.merge, root, live, b""))
+    return Restored(walk.restored, walk.removed, walk.undo)
+
+
+def _names(path: bytes) -> _Names:
+    names = tuple(name for name in path.split(b"/") if name not in (b"", b"."))
+    if b".." in names:
+        raise FsError(errno.EINVAL, f"{os.fsdecode(path)} contains `..`; name the path without it")
+    return names
+
+
+def _outermost(files: list[_Names]) -> list[_Names]:
+    """Without those that are inside another one."""
+    kept: list[_Names] = []
+    for names in sorted(files):
+        if not kept or names[: len(kept[-1])] != kept[-1]:
+            kept.append(names)
+    return kept or [()]
+
+
+def _is_directory(attr: Attr) -> bool:
+    return stat.S_ISDIR(mode_of(attr))
+
+
+def _original(attr: Attr) -> int:
+    return namespace.split(attr.ino)[1]
+
+
+def _not_a_directory(name: bytes) -> FsError:
+    return FsError(errno.ENOTDIR, f"{os.fsdecode(name)} is not a directory, and a restore follows no symbolic links")
+
+
+class _Tree(NamedTuple):
+    """Requests as one user, about live inodes and those of snapshots."""
+
+    meta: MetaClient
+    cred: pb.Cred
+
+    async def getattr(self, ino: int) -> Attr:
+        return parse((await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr)
+
+    async def lookup(self, parent: int, name: bytes) -> Attr | None:
+        try:
+            return parse((await self.meta.read(pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=self.cred)))).attr)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return None
+
+    async def directory(self, names: _Names) -> int:
+        """The directory at a path from the session's root, or 0."""
+        ino = self.meta.root
+        for name in names:
+            if (found := await self.lookup(ino, name)) is None:
+                return 0
+            if not _is_directory(found):
+                raise _not_a_directory(name)
+            ino = found.ino
+        return ino
+
+    async def parent_of(self, names: _Names) -> int:
+        if not (ino := await self.directory(names[:-1])):
+            raise FsError(errno.ENOENT, f"the directory above {os.fsdecode(names[-1])} does not exist; create it first")
+        return ino
+
+    async def way(self, root: Attr, names: _Names) -> list[Attr]:
+        """The root of a snapshot, and what each name of a path in it leads to."""
+        way = [root]
+        for name in names:
+            if not _is_directory(way[-1]) or (found := await self.lookup(way[-1].ino, name)) is None:
+                shown = os.fsdecode(b"/".join(names))
+                raise FsError(errno.ENOENT, f"the snapshot has no {shown}; name files relative to its directory")
+            way.append(found)
+        return way
+
+    async def entries(self, ino: int) -> dict[bytes, Attr]:
+        found, after, page = dict[bytes, Attr](), 0, pb.Response()
+        while not page.eof:
+            asked = pb.ReadDir(ino=ino, after=after, limit=_PAGE, attrs=True, cred=self.cred)
+            page = await self.meta.read(pb.Request(readdir=asked))
+            for entry in page.entries:
+                after = entry.cookie
+                if (attr := parse(entry.attr) if entry.attr else await self.lookup(ino, entry.name)) is not None:
+                    found[entry.name] = attr
+        return found
+
+    async def xattrs(self, attr: Attr) -> dict[bytes, bytes]:
+        """Those that the user may set, with the ACLs."""
+        if lacks_xattrs(attr):
+            return {}
+        names = (await self.meta.read(pb.Request(listxattr=pb.ListXattr(ino=attr.ino)))).data.split(b"\0")
+        return {
+            name: (await self.meta.read(pb.Request(getxattr=pb.GetXattr(ino=attr.ino, name=name, cred=self.cred)))).data
+            for name in names
+            if name and (self.cred.uid == 0 or name.startswith((xattrs.USER, xattrs.SYSTEM)))
+        }
+
+    async def clone(self, old: Attr, parent: int, name: bytes) -> int:
+        made = await self.meta.change(pb.Request(clone=pb.Clone(ino=old.ino, parent=parent, name=name, cred=self.cred)))
+        return parse(made.attr).ino
+
+    async def unlink(self, parent: int, name: bytes) -> None:
+        await self.meta.change(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=self.cred)))
+
+
+_Step = Callable[[], Awaitable[None]]
+
+
+class _Walk:
+    """One restore in place. Steps wait on a stack, because a tree may be deeper than Python's. `left_out`: the inode flags of
+    what the snapshot never had, and what therefore stays. `path` arguments are for messages."""
+
+    def __init__(self, tree: _Tree, at: Snapshots, left_out: int) -> None:
+        self._tree, self._at, self._left_out = tree, at, left_out
+        self._change, self._cred = tree.meta.change, tree.cred
+        self._steps: list[_Step] = []
+        self._links: dict[int, int] = {}  # files of the snapshot with several names -> their clones
+        self._undo_slot = 0
+        self.undo = ""
+        self.restored = self.removed = 0
+
+    async def run(self, first: _Step) -> None:
+        self._steps.append(first)
+        while self._steps:
+            await self._steps.pop()()
+
+    @contextlib.contextmanager
+    def _about(self, path: bytes) -> Iterator[None]:
+        try:
+            yield
+        except FsError as error:
+            why = f"{os.fsdecode(path).lstrip('/') or '.'}: {error.detail or os.strerror(error.errno)}"
+            if self.undo:
+                why += f". The restore is incomplete; the snapshot {self.undo} has what it replaced"
+            raise FsError(error.errno, why) from error
+
+    async def descend(self, parent: int, names: _Names, way: list[Attr]) -> None:
+        """Restore the last name of a path, and create the directories before it that are missing."""
+        path = b"/".join(names)
+        with self._about(path):
+            for name, old in zip(names[:-1], way, strict=False):
+                if (live := await self._tree.lookup(parent, name)) is None:
+                    made = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
+                    live = parse((await self._change(pb.Request(mkdir=made))).attr)
+                    self._steps.append(partial(self._attributes, old, live.ino, path, is_new=True))
+                elif not _is_directory(live):
+                    raise _not_a_directory(name)
+                parent = live.ino
+            self._plan(way[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
+
+    async def merge(self, old: Attr, ino: int, path: bytes) -> None:
+        with self._about(path):
+            then, now = await self._tree.entries(old.ino), await self._tree.entries(ino)
+        self._steps.append(partial(self._attributes, old, ino, path, is_new=False))
+        for name, attr in reversed(then.items()):
+            self._plan(attr, now.pop(name, None), ino, name, path + b"/" + name)
+        for name, attr in now.items():  # these run first, and so free quota
+            if not inode_flags_of(attr) & self._left_out:
+                self._plan(None, attr, ino, name, path + b"/" + name)
+
+    def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:
+        """Push the steps for one name, the last one first."""
+        if old is not None and live is not None and _is_directory(old) == _is_directory(live):
+            if _is_directory(old):
+                self._steps.append(partial(self.merge, old, live.ino, path))
+            elif (_original(old), old.version) != (live.ino, live.version):
+                self._steps.append(partial(self._replace, old, parent, name, path))
+            return
+        if old is not None:
+            self._steps.append(partial(self._add, old, parent, name, path))
+        if live is not None:
+            self._steps.append(partial(self._remove, live, parent, name, path))
+            if _is_directory(live):
+                self._steps.append(partial(self._empty, live.ino, path))
+
+    async def _add(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
+        with self._about(path):
+            await self._copy(old, parent, name)
+        self.restored += 1
+
+    async def _copy(self, old: Attr, parent: int, name: bytes) -> None:
+        if ino := self._links.get(old.ino):
+            await self._change(pb.Request(link=pb.Link(ino=ino, parent=parent, name=name, cred=self._cred)))
+            return
+        ino = await self._tree.clone(old, parent, name)
+        if old.fields.nlink > 1 and not _is_directory(old):
+            self._links[old.ino] = ino
+
+    async def _replace(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
+        """Programs find one version or the other, and never no file."""
+        staged = STAGED + b"%x" % _original(old)  # the same in each run, which so removes what a crash has left
+        with self._about(path):
+            await self._save()
+            if await self._tree.lookup(parent, staged) is not None:
+                await self._require_saved(parent, staged)
+                await self._tree.unlink(parent, staged)
+            await self._copy(old, parent, staged)
+            try:
+                await self._require_saved(parent, name)
+                moving = pb.Rename(parent=parent, name=staged, parent2=parent, name2=name, cred=self._cred)
+                await self._change(pb.Request(rename=moving))
+            except FsError:
+                with contextlib.suppress(FsError):
+                    await self._tree.unlink(parent, staged)
+                raise
+        self.restored += 1
+
+    async def _empty(self, ino: int, path: bytes) -> None:
+        with self._about(path):
+            for name, attr in (await self._tree.entries(ino)).items():
+                self._plan(None, attr, ino, name, path + b"/" + name)
+
+    async def _remove(self, live: Attr, parent: int, name: bytes, path: bytes) -> None:
+        with self._about(path):
+            await self._require_saved(parent, name)
+            if _is_directory(live):
+                await self._change(pb.Request(rmdir=pb.RmDir(parent=parent, name=name, cred=self._cred)))
+            else:
+                await self._tree.unlink(parent, name)
+        self.removed += 1
+
+    async def _attributes(self, old: Attr, ino: int, path: bytes, *, is_new: bool) -> None:
+        """Give a directory the attributes of then, if the user may. Only root changes its owner and group."""
+        with self._about(path):
+            live, cred = await self._tree.getattr(ino), self._cred
+            if cred.uid not in (0, live.fields.uid):
+                return
+            then, now = await self._tree.xattrs(old), await self._tree.xattrs(live)
+            uid, gid, mtime_ns = old.fields.uid, old.fields.gid, times_of(old)[1]
+            valid = FATTR_MODE if then != now or mode_of(old) != mode_of(live) else 0
+            if cred.uid == 0 and (uid, gid) != (live.fields.uid, live.fields.gid):
+                valid |= FATTR_UID | FATTR_GID
+            if valid and not is_new:
+                await self._save()
+            for name in now.keys() - then.keys():
+                await self._change(pb.Request(removexattr=pb.RemoveXattr(ino=ino, name=name, cred=cred)))
+            for name, value in then.items() - now.items():
+                await self._change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, cred=cred)))
+            if valid or mtime_ns != times_of(live)[1]:
+                change = pb.SetAttr(ino=ino, valid=valid | FATTR_MTIME, mode=mode_of(old) & 0o7777, uid=uid, gid=gid, cred=cred)
+                change.mtime_s, change.mtime_ns = wide_times.split(mtime_ns)
+                await self._change(pb.Request(setattr=change))
+
+    async def _save(self) -> None:
+        if self.undo:
+            return
+        name = f"before-restore-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(2)}"
+        try:
+            self._undo_slot = catalog.slot_of(await self._at.create(name.encode()))
+        except FsError as error:
+            why = error.detail or os.strerror(error.errno)
+            raise FsError(
+                error.errno, f"cannot keep its present state in a snapshot: {why}. Restore to another place"
+            ) from error
+        self.undo = name
+
+    async def _require_saved(self, parent: int, name: bytes) -> None:
+        """EBUSY unless the undo snapshot has the data that this name has now."""
+        await self._save()
+        parents = namespace.number_in(self._undo_slot, parent), parent
+        saved, live = await asyncio.gather(*[self._tree.lookup(one, name) for one in parents])
+        if live is None:
+            return
+        if saved is None or (_original(saved), saved.fields.data_version) != (live.ino, live.fields.data_version):
+            raise FsError(errno.EBUSY, "it changed during the restore; stop the program that writes it, and restore again")

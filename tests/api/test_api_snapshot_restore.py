@@ -1,0 +1,111 @@
+"""Restoring from snapshots, by the Python API and by the command."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import os
+import stat
+
+import pytest
+
+import keelfs
+from keelfs.base.errors import ClientError, FsError
+from keelfs.cli.commands.snapshot_restore import restore
+from keelfs.client import snapshot_restore
+
+
+def state(volume: keelfs.Volume, path: str) -> object:
+    found = volume.lstat(path)
+    if stat.S_ISLNK(found.st_mode):
+        return volume.readlink(path)
+    names = volume.listdir(path) if stat.S_ISDIR(found.st_mode) else None
+    contents = volume.read_bytes(path) if names is None else {name: state(volume, f"{path}/{name}") for name in names}
+    return found.st_mode, found.st_nlink, found.st_mtime_ns, volume.listxattr(path), contents
+
+
+@pytest.fixture
+def then(volume: keelfs.Volume) -> object:
+    """The state of `data` in its snapshot v1."""
+    volume.makedirs("data/sub/deep")
+    for name in ("same", "changed", "sub/deep/file"):
+        volume.write_text(f"data/{name}", name)
+    volume.create_snapshot("data", "v1")
+    return state(volume, "data")
+
+
+@pytest.mark.usefixtures("then")
+def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: keelfs.Volume) -> None:
+    volume.link("data/changed", "data/linked")
+    volume.write_text("data/kind", "a file")
+    volume.create_snapshot("data", "v2")
+    before, kept = state(volume, "data"), [volume.stat(path).st_ino for path in ("data", "data/same")]
+    assert volume.restore_snapshot("data", "v2") == (0, 0, "")
+
+    volume.write_text("data/changed", "today")
+    volume.remove("data/kind")
+    volume.makedirs("data/kind/new")
+    volume.rename("data/sub", "outside")
+    volume.write_text("outside/deep/file", "not to be touched")
+    volume.symlink("../outside", "data/sub")
+    volume.chmod("data", 0o700)
+    volume.setxattr("data", "user.new", b"1")
+    today, outside = state(volume, "data"), state(volume, "outside")
+    with pytest.raises(NotADirectoryError):
+        volume.restore_snapshot("data", "v2", ["sub/deep/file"])
+
+    done = volume.restore_snapshot("data", "v2")
+    assert (done[:2], state(volume, "data"), state(volume, "outside")) == ((4, 3), before, outside)
+    assert [volume.stat(path).st_ino for path in ("data", "data/same")] == kept
+    volume.restore_snapshot("data", done.undo)
+    assert state(volume, "data") == today
+
+
+def test_files_and_removed_directories_come_back(
+    volume: keelfs.Volume, then: object, capsys: pytest.CaptureFixture[str]
+) -> None:
+    data = f"{volume.url}/data"
+    volume.rmtree("data")
+    with pytest.raises(ClientError, match="has no typo"):
+        restore(data, "v1", ["same", "typo"])
+    restore(data, "v1", to=f"{volume.url}/beside")
+    assert (volume.listdir("/"), state(volume, "beside")) == (["beside"], then)
+    with pytest.raises(FileExistsError):
+        volume.restore_snapshot("data", "v1", ["same"], to="beside/changed")
+
+    capsys.readouterr()
+    restore(data, "v1", ["sub/deep/file", "sub/deep", "same"], as_json=True)
+    assert json.loads(capsys.readouterr().out) == {"restored": 2, "removed": 0, "undo": ""}
+    assert sorted(volume.listdir("data")) == ["same", "sub"]
+    assert state(volume, "data/sub") == state(volume, "beside/sub")
+    volume.rmtree("data")
+    restore(data, "v1")
+    assert state(volume, "data") == then
+
+
+def test_a_restore_spares_what_is_written_meanwhile_and_removes_what_a_crash_left(
+    volume: keelfs.Volume, then: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tree = snapshot_restore._Tree  # noqa: SLF001
+    clone = tree.clone
+
+    async def crash(*arguments: object) -> int:
+        await clone(*arguments)  # type: ignore[arg-type]
+        raise FsError(errno.EIO)
+
+    async def write(*arguments: object) -> int:
+        await asyncio.to_thread(volume.write_text, "data/changed", "meanwhile")
+        return await clone(*arguments)  # type: ignore[arg-type]
+
+    volume.write_text("data/changed", "today")
+    for fault, number, left in ((write, errno.EBUSY, 0), (crash, errno.EIO, 1)):
+        monkeypatch.setattr(tree, "clone", fault)
+        with pytest.raises(OSError, match="before-restore-") as failed:
+            volume.restore_snapshot("data", "v1")
+        staged = [name for name in volume.listdir("data") if os.fsencode(name).startswith(snapshot_restore.STAGED)]
+        assert (failed.value.errno, len(staged), volume.read_text("data/changed")) == (number, left, "meanwhile")
+    monkeypatch.undo()
+    volume.restore_snapshot("data", "v1", ["changed"])
+    assert volume.restore_snapshot("data", "v1").removed == 0
+    assert state(volume, "data") == then
