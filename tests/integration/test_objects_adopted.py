@@ -59,6 +59,8 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
 
         # It comes back, and must not delete what has another owner now.
         first.server.start()
+        with first.admin() as client:  # the backup's snapshot would keep the file's data
+            client.backup_snapshots("test", delete=list(client.backup_snapshots("test")))
         (first.mountpoint / "f").unlink()
         wait_for(lambda: "belong to volume" in (first.home / "mnt.log").read_text(), "the old mount to be stopped")
         assert "belong to volume" in keelfs("gc", first.url, "--delete", "--older-than", "0s", check=False).stderr
