@@ -302,7 +302,7 @@ def _snapshots(w: Inputs) -> Iterator[None]:
     for release in (False, True):
         w.root.do("hold_snapshot", number=made[0].first, hold="job", release=release)
     for hourly in (24, 0):
-        w.root.do("schedule_snapshots", hourly=hourly, **create)
+        w.root.do("schedule_snapshots", hourly=hourly, ino=w.bottom, cred=CRED)
     w.root.all(("delete_snapshot", {"number": one.first}) for one in made)
 
 
