@@ -61,7 +61,11 @@ def test_the_mount_pods_of_two_nodes_form_a_group_that_serves_without_the_store(
     for node in ("node1", "node2"):
         team.pod(node, "data", node=node)
     team.wait_ready("node1", "node2")
-    eventually(lambda: re.search(r"gpus +main.* 2\b", release.keelfs("status", "localhost").stdout), "a group of two")
+
+    def status() -> str:
+        return release.keelfs("status", "localhost", pod=release.leader()).stdout  # only the leader knows the groups
+
+    eventually(lambda: re.search(r"gpus +main.* 2\b", status()), "a group of two")
     digest = team.sh("node1", WRITE.format(96))
     for offset in range(0, 96 << 20, PIECE_BYTES):  # a busy writer may leave blocks out
         team.sh("node1", f"getfattr -n {name_of(Action.GROUP_FETCH, offset).decode()} /data/model")
