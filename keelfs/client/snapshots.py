@@ -85,7 +85,7 @@ class Snapshots:
             for one in await self._list(displaced, name):
                 if one.path == displaced:
                     return one
-        raise FsError(errno.ENOENT, "there is no such snapshot")
+        raise FsError(errno.ENOENT, f"the directory has no snapshot {os.fsdecode(name)}; see `keelfs snapshot list`")
 
     def _directory(self) -> int:
         if not self.ino:

@@ -44,7 +44,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     _require_owner(inode, op.cred)
     require_name(op.name, MAKE)
     if catalog.by_name(txn, inode.volume, inode.ino, op.name) is not None:
-        raise FsError(errno.EEXIST, "the directory has a snapshot of that name")
+        raise FsError(errno.EEXIST, "the directory has a snapshot of that name; choose another name, or delete it")
     if not inode.nlink or (scope is not Scope.TASK and ctx.accounting.above(inode.ino)[-1] != root):
         raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
     if scope is Scope.USER:

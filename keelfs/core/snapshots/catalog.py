@@ -228,6 +228,7 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
+    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, and the whole volume's."""
     return (one.directory, one.scope), (ANYWHERE, 0)
 
 

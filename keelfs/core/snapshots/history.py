@@ -40,8 +40,9 @@ class Span(NamedTuple):
 
 
 class History(NamedTuple):
-    """`spans`: the snapshots up to `newest` that contain the inode. `horizon`: a directory's next cookie in `newest`. No
-    snapshot has the entries from there on, so their coming and going needs no saved versions."""
+    """`spans`: the snapshots up to `newest` that contain the inode. `horizon`: a directory's next cookie in `newest`. An
+    entry's cookie is its position in listings, and a new entry gets a higher one than all before. So no snapshot has the
+    entries from the horizon on, and their coming and going needs no saved versions."""
 
     volume: int
     newest: int
@@ -174,7 +175,7 @@ def store(txn: WriteTxn, ino: int, old: History | None, new: History | None) -> 
 
 
 def note_change(txn: WriteTxn, volume: int, key: bytes, number: int) -> None:
-    """Record that a key has changed after this snapshot."""
+    """Record that a key has changed after this snapshot. Removal finds its work in this list."""
     txn.put(keys.changed(number, key), codec.encode_count(volume))
 
 

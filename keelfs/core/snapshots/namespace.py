@@ -96,6 +96,7 @@ class WithSnapshots:
         value = self._get(key)  # first, because every live read passes here
         if value is not None:
             return value
+        # Such a key is a kind (1 byte), an inode number (8, of which the first 2 are the slot), and a rest, such as a name.
         if key[1:3] == _LIVE or key[0] not in history.KINDS:
             return self._entry_of_list(key) if key[9:] == NAME else None
         number = int.from_bytes(key[1:9])

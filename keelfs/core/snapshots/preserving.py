@@ -101,7 +101,7 @@ class Preserver:
             replaced[key] = self.get(key)
 
     def discard(self) -> None:
-        """Let snapshots see the changes since the last call."""
+        """Save nothing for the last operation, so that its changes show in the snapshots too. A repair needs that."""
         self._before.replaced.clear()
         self._histories.clear()
 
@@ -131,6 +131,7 @@ class Preserver:
             return old
         if (inode := self._before.inode(ino)) is None:
             return None
+        # Snapshots from `first` on have the inode as it was before this operation, and are not in its history yet.
         volume, first = inode.volume, max(catalog.first_number(inode.version), old.newest + 1 if old else 0)
         if first > self._newest_in(volume):
             return old
@@ -192,6 +193,7 @@ class Preserver:
         self._charges[of.volume, of.newest] = budgets.plus(charged, history.weight(key, value))
 
     def _own_slices(self, chunk: bytes) -> None:
+        """Make a saved chunk an owner of its slices, and put back the inline data and digests that the operation deleted."""
         held, before = extents.slices(chunk), self._before
         inline = {one.slice: data for one in held if one.inline and (data := before.get(keys.inline(one.slice))) is not None}
         slices.regain(self._txn, held, inline)

@@ -99,6 +99,7 @@ class _Removal:
         self.queued = 0
 
     def pass_on(self, key: bytes) -> None:
+        """Deal with one key of the snapshot's list of changes. An inode may be listed without a version under this number."""
         txn, ino = self._txn, keys.number_at(key)
         found = history.find(txn, ino)
         older = _older(txn, found, self._number)
@@ -112,6 +113,7 @@ class _Removal:
                 history.store(txn, ino, found, self._back_to(key, found, older[-1]) if older else None)
 
     def _move(self, key: bytes, version: Saved, heir: int) -> None:
+        """Give a version to `heir` (0: none) if that snapshot reads it, having no earlier one. Otherwise drop it."""
         txn, weight = self._txn, history.weight(key, version.value)
         read = history.version_for(txn, key, heir) if heir else None
         txn.delete(keys.version(key, self._number))
@@ -127,6 +129,7 @@ class _Removal:
             self.work += extents.work(version.value) // _SLICES_PER_INODE
 
     def _back_to(self, key: bytes, old: History, newest: int) -> History:
+        """The history without the snapshots after `newest`. Its horizon comes from the inode as `newest` has it."""
         read = history.version_for(self._txn, key, newest)
         if read is None or read[1].value is None:
             raise CorruptState(f"snapshot {newest} has lost inode {keys.number_at(key)}")

@@ -103,7 +103,10 @@ class SnapshotView:
         return inode is not None and not inode.flags & directory.left_out
 
     def _saved(self, prefix: bytes, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """The keys that this snapshot does not read live, with their values."""
+        """The keys that this snapshot does not read live, with their values. None: the key did not exist.
+
+        Versions are sorted by key, then by number, so each key's first one from `wanted` on counts. `last` is the last key that
+        is done. `start` is where the next search begins: at this key's wanted version, or behind all its versions."""
         wanted, last = self.snapshot.number, max(after, prefix[:-1])
         if not last.startswith(prefix) and last > prefix:
             return
