@@ -171,6 +171,8 @@ class TreeWalk:
     def _nodes(self) -> Iterator[Node]:
         root = self._root
         kept = None if root.parent else trash.of_volume(self._txn, root.volume)
+        if kept is not None and self._txn.get(keys.inode(kept.ino)) is None:
+            kept = None  # this is a snapshot, and the trash was switched on after it
         if kept is not None:
             self._origins = dict.fromkeys(trash.origins(self._txn, kept.ino), 0) | {root.ino: 1}
         yield from self._node(root, 0, b"")

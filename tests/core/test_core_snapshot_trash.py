@@ -1,0 +1,36 @@
+"""A backup's snapshot has the trash of its moment, which may differ from the volume's."""
+
+from __future__ import annotations
+
+from core_world import World
+
+from keelfs.core import entry as e
+from keelfs.core import reads
+from keelfs.core.entry import ROOT
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.metaserver.replica.tree_dump import TreeWalk
+
+TRASH_ON = '{"trash_days": 1}'
+
+
+def backed_up(world: World) -> catalog.Snapshot:
+    world.do(e.MkDir(world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino, b".trash", 0o755, 0, ROOT))
+    made = world.serve(e.CreateSnapshot(world.root, b"backup", ROOT, b"/", catalog.Scope.BACKUP))
+    return catalog.known(world.txn, world.volume, made.first)
+
+
+def test_its_root_does_not_list_the_trash_so_restores_and_copies_skip_it() -> None:
+    world = World(TRASH_ON)
+    shown, root = namespace.WithSnapshots(world.txn), namespace.root_of(backed_up(world))
+    (entry,) = reads.readdir(shown, root, 0, 9).entries
+    assert [one.name for one in reads.readdir(shown, entry.dentry.ino, 0, 9).entries] == [b".trash"]
+    assert reads.lookup(shown, root, b".trash").is_dir
+
+
+def test_it_can_be_dumped_after_the_trash_was_switched_on() -> None:
+    world = World()
+    view = SnapshotView(world.txn, backed_up(world))
+    assert not world.serve(e.SetVolume(world.volume, TRASH_ON)).errno
+    (batch,) = TreeWalk(view, reads.getattr(view, world.root)).batches()
+    assert [node.name for node in batch.nodes] == [b"", b"d", b".trash"]
