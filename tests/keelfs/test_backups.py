@@ -168,6 +168,16 @@ def test_a_snapshot_lasts_as_long_as_its_backup(store: LocalDir, monkeypatch: py
     assert set(cluster.snapshots) == backups.names(store, "v")
 
 
+def test_a_lower_count_frees_space_although_no_backup_can_be_made(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = WithSnapshots(store)
+    assert not any(cluster.round_at(hour) for hour in (1, 2, 3))
+    newest = backups.find(store)[-1].name
+    cluster.set_volume("v", json.dumps({"backup_count": 1}))
+    monkeypatch.setattr(cluster, "dump", lambda *_: pieces(dump()[:-1]))
+    assert cluster.round_at(4)
+    assert set(cluster.snapshots) == backups.names(store, "v") == {newest}
+
+
 @pytest.mark.parametrize("interval_s", [0, 3600])
 def test_backups_that_are_out_of_sight_keep_their_data_for_a_week(store: LocalDir, tmp_path: Path, interval_s: int) -> None:
     cluster = WithSnapshots(store, backup_count=2)

@@ -114,12 +114,22 @@ def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s
             times_s = [volume.created_ns / 1e9, *(one.created_s for one in backups.find(store, prefix)[-1:])]
             if any(_is_recent(then_s, now_s, interval_s) for then_s in times_s):
                 return Done(volume.name, None, 0, "")
-        made = _save(client, volume, store, prefix, now_s)
-        count = json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)
-        pruned = backups.prune(store, prefix, max(count, 1))
-        if volume.can_snapshot:
-            _release(client, volume.name, store, prefix, {one.name for one in pruned})
-        return Done(volume.name, made, len(pruned), "")
+        try:
+            made = _save(client, volume, store, prefix, now_s)
+        except ClientError:
+            with suppress(ClientError):  # a lower count must free space also when a disk is too full for a new backup
+                _prune(client, volume, store, prefix)
+            raise
+        return Done(volume.name, made, _prune(client, volume, store, prefix), "")
+
+
+def _prune(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> int:
+    """Remove the backups beyond the volume's count, with their snapshots. Returns how many."""
+    count = json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)
+    pruned = backups.prune(store, prefix, max(count, 1))
+    if volume.can_snapshot:
+        _release(client, volume.name, store, prefix, {one.name for one in pruned})
+    return len(pruned)
 
 
 @contextmanager
