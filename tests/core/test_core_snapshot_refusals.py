@@ -12,6 +12,7 @@ from keelfs.core import invariants
 from keelfs.core.entry import ROOT
 from keelfs.core.model import Limits
 from keelfs.core.ops import snapshot, sweep
+from keelfs.core.tree import inode_removal
 
 
 def test_names_numbers_and_holds_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,3 +60,16 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
     while sweep.has_work(world.txn, world.volume, world.now_ns):
         world.serve(e.Sweep(world.volume, 100, (), 1 << 62))
     assert not world.apply(e.Item(world.session, 0, 0, more))[0].errno
+
+
+def test_steps_of_removal_are_smaller_while_they_save_for_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inode_removal, "STEP_WORK", 20)
+    world = World("{}")
+    top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
+    files = [world.inode_of(e.Create(top, b"%d" % number, 0o644, 0, True, ROOT)).ino for number in range(40)]
+    world.do(e.CreateSnapshot(world.root, b"a", ROOT))
+    for number in range(20):
+        world.do(e.Unlink(top, b"%d" % number, ROOT))
+    assert world.serve(e.Reap(tuple(files[:20]), 256)).count == 5
+    world.do(e.RemoveTree(world.root, b"d", False, ROOT))
+    assert world.serve(e.Sweep(world.volume, 20, (), 1 << 62)).count == 4

@@ -13,6 +13,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Reap, Result
 from keelfs.core.errors import FsError
+from keelfs.core.snapshots import preserving
 from keelfs.core.tree import directory, inode_removal, orphan_mark
 from keelfs.core.txn import WriteTxn
 
@@ -23,7 +24,7 @@ _MANY: Final = 16
 def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
     if op.chunk_limit < 1:
         raise FsError(errno.EINVAL, "chunk_limit is at least 1")
-    removed = waiting = work = 0
+    removed = waiting = work = slowdown = 0
     locked = len(op.inodes) < _MANY or next(iter(txn.scan(keys.LOCKS)), None) is not None
     for ino in op.inodes:
         value = txn.get(keys.inode(ino))
@@ -33,8 +34,9 @@ def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
             waiting += 1
             continue
         inode = codec.decode_inode(ino, value)
-        left, _, more = inode_removal.shrink(txn, ctx, inode, op.chunk_limit, locked=locked)
-        work += more
+        slowdown = slowdown or preserving.slowdown(txn, inode.volume)
+        left, _, more = inode_removal.shrink(txn, ctx, inode, max(op.chunk_limit // slowdown, 1), locked=locked)
+        work += more * slowdown + slowdown - 1  # saving an inode is work, even if it has no slices
         if left is None:
             ctx.accounting.remove_inode(inode)
             removed += 1

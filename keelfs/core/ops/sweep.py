@@ -16,6 +16,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Result, Sweep
 from keelfs.core.errors import FsError
+from keelfs.core.snapshots import preserving
 from keelfs.core.snapshots import removal as snapshot_removal
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash, tree_removal
@@ -29,7 +30,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     if op.limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
     spared = tree_removal.Spared(frozenset(op.held), op.since, op.spare_all)
-    work = tree_removal.TreeRemoval(txn, ctx, op.limit, spared)
+    work = tree_removal.TreeRemoval(txn, ctx, max(op.limit // preserving.slowdown(txn, op.volume), 1), spared)
     if op.victims:
         evicted = [trash.evict(txn, ctx, work, op.volume, ino) for ino in op.victims if work.left > 0]
         arrivals = tuple([one for entries in evicted for one in entries])

@@ -32,6 +32,7 @@ from keelfs.core.write_buffer import merge
 #: of the volume may contain the inode.
 _REACH: Final = 2 * ancestors.REACH
 _PARENTS_MAX: Final = 64
+_SLOWDOWN: Final = 5
 #: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
 _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
 _SHARED: Final = keys.INLINE + keys.DIGESTS + keys.ACL
@@ -47,6 +48,11 @@ def is_needed(txn: ReadTxn, volume: int) -> bool:
         return next(txn.scan(keys.SNAPSHOT), None) is not None
     value = txn.get(keys.snapshot_head(volume, ANYWHERE))
     return value is not None and catalog.decode_head(value).total > 0
+
+
+def slowdown(txn: ReadTxn, volume: int) -> int:
+    """How many times longer removing a file may take in this volume, because its keys must be saved."""
+    return _SLOWDOWN if is_needed(txn, volume) else 1
 
 
 class _Before:
