@@ -73,3 +73,12 @@ def test_steps_of_removal_are_smaller_while_they_save_for_a_snapshot(monkeypatch
     assert world.serve(e.Reap(tuple(files[:20]), 256)).count == 5
     world.do(e.RemoveTree(world.root, b"d", False, ROOT))
     assert world.serve(e.Sweep(world.volume, 20, (), 1 << 62)).count == 4
+
+
+def test_a_snapshot_can_be_deleted_if_its_own_entry_has_deleted_its_directory() -> None:
+    world = World("{}")
+    top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
+    ops = e.CreateSnapshot(top, b"a", ROOT), e.RmDir(world.root, b"d", ROOT), e.Reap((top,), 1)
+    created, _, reaped = world.apply(*[e.Item(0, 0, 0, op) for op in ops])
+    assert reaped.count == 1
+    assert not world.serve(e.DeleteSnapshot(world.volume, created.first, ROOT)).errno

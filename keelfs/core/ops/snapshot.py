@@ -114,7 +114,8 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
         raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it")
     value = txn.get(keys.inode(one.directory))
     inode = None if value is None else codec.decode_inode(one.directory, value)
-    _require_owner(inode or load_for(SnapshotView(txn, one), ctx, one.directory), op.cred)
+    if op.cred.enforce and op.cred.uid:  # the entry that created the snapshot may have deleted its directory too
+        _require_owner(inode or load_for(SnapshotView(txn, one), ctx, one.directory), op.cred)
     return one, inode
 
 
