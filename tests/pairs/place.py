@@ -93,8 +93,7 @@ class Stage:
     def volume(self) -> Volume:
         """The top through the Python API."""
         patch = self.held.enter_context(pytest.MonkeyPatch.context())
-        tls = self.cluster.plan.client_env if self.cluster.founded else {}
-        for name, value in {**CREDENTIALS, **tls}.items():  # the credentials are for imported objects
+        for name, value in CREDENTIALS.items():  # for imported objects
             patch.setenv(name, value)
         return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}"))
 
