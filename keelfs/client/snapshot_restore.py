@@ -239,7 +239,7 @@ class _Walk:
         for name, attr in reversed(then.items()):
             self._plan(attr, now.pop(name, None), ino, name, path + b"/" + name)
         for name, attr in now.items():  # these run first, and so free quota
-            if not inode_flags_of(attr) & self._left_out:
+            if not (_is_directory(attr) and inode_flags_of(attr) & self._left_out):
                 self._plan(None, attr, ino, name, path + b"/" + name)
 
     def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:

@@ -40,7 +40,7 @@ def walk(txn: ReadTxn, inode: Inode, left_out: int = 0, path: bytes = b"") -> It
         ino, _, name = codec.decode_listing(value)
         child = reads.lookup(txn, inode.ino, name)
         assert child.ino == ino, key
-        if not child.flags & left_out:
+        if not catalog.marks(child) & left_out:
             yield from walk(txn, child, left_out, path + b"/" + name)
 
 

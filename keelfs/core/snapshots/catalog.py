@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState
-from keelfs.core.inode.inode_flags import NODUMP, TRASH
-from keelfs.core.model import Usage
+from keelfs.core.inode.inode_flags import NODUMP, TRASH, TRASHED
+from keelfs.core.model import Inode, Usage
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -39,7 +39,7 @@ class Scope(IntEnum):
     TASK = 2  # exists while the service reads it; `.snapshots` does not show it
 
 
-#: A snapshot leaves out the inodes with this flag, and everything below them.
+#: A snapshot leaves out the inodes that have this among their `marks`, and everything below them.
 LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: NODUMP, Scope.TASK: 0}
 
 
@@ -80,6 +80,12 @@ class Head(NamedTuple):
     total: int = 0
     last_slot: int = 0
     version: int = 0
+
+
+def marks(inode: Inode) -> int:
+    """The flags that count for LEFT_OUT. A file keeps an inherited NODUMP when it is moved out of its directory, perhaps as the
+    final model. So on a file the flag counts only in the trash."""
+    return inode.flags if inode.is_dir or inode.flags & TRASHED else inode.flags & ~NODUMP
 
 
 def slot_of(number: int) -> int:

@@ -22,7 +22,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.inode import acl_store, ancestors
 from keelfs.core.model import Inode, Usage
 from keelfs.core.snapshots import catalog, history
-from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope
+from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, marks
 from keelfs.core.snapshots.history import History, Saved, Span
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -141,7 +141,7 @@ class Preserver:
         volume, first = inode.volume, max(catalog.first_number(inode.version), old.newest + 1 if old else 0)
         if first > self._newest_in(volume):
             return old
-        spans = self._of_directory(ino) if inode.is_dir else _inherited(self._of_parents(inode), inode.version, inode.flags)
+        spans = self._of_directory(ino) if inode.is_dir else _inherited(self._of_parents(inode), inode.version, marks(inode))
         recent = _clipped(spans, first, self._last)
         added = {span: number for span in recent if (number := history.newest_in(txn, volume, span))}
         if not added:

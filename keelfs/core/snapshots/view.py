@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.model import Inode
 from keelfs.core.snapshots import history
-from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, Snapshot
+from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, Snapshot, marks
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
 
@@ -100,7 +100,7 @@ class SnapshotView:
         if not directory.left_out:
             return True
         inode = self.inode(codec.entry_ino(value))
-        return inode is not None and not inode.flags & directory.left_out
+        return inode is not None and not marks(inode) & directory.left_out
 
     def _saved(self, prefix: bytes, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         """The keys that this snapshot does not read live, with their values. None: the key did not exist.
