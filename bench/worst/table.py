@@ -449,6 +449,7 @@ WORST: Final[dict[str, Row]] = {
     "Changelog.Follow": _follow,
     **_rows("Admin.Repair Repair", _repair),
     "Admin.RunBackup": _in_volume("Admin.RunBackup"),
+    "Admin.BackupSnapshots": _in_volume("Admin.BackupSnapshots"),
     **_rows("Admin.BeginLoad BeginLoad Admin.LoadNodes LoadNodes Admin.FinishLoad FinishLoad", _load),
     **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
 }
