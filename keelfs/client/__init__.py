@@ -4,6 +4,7 @@ Each row imports only from the rows below it:
 
     cache_member.py                      `keelfs client cache`: a member of a cache group without a file system
     assembly.py                          builds the parts, and shuts them down
+    snapshot_diff.py, snapshot_restore.py   compare and restore snapshots
     squash.py, warmup/, statistics/      features that are added to a file system
     snapshots.py                         (in the same row) creates, lists and deletes snapshots
     filesystem.py, lease/                the file system; changes under exclusive leases
