@@ -215,7 +215,7 @@ def _in_order(
     txn: WriteTxn, version: int, times: _Times, entry: Entry, refusal: Callable[[Item], Result | None] | None
 ) -> Iterator[Result]:
     """Apply the items, and save after each what snapshots need: queries may run between two."""
-    preserver = preserving.Preserver(txn, version) if preserving.is_needed(txn, entry.volume) else None
+    preserver = preserving.Preserver(txn, entry.volume, version) if preserving.is_needed(txn, entry.volume) else None
     txn = preserver or txn
     accounting = UsageAccounting(txn, times[0])
     for item in entry.items:

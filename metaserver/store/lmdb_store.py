@@ -142,7 +142,7 @@ class LmdbStore:
             cursor = _first_of_scan(self._txn, prefix, after)
         except lmdb.Error as e:
             raise self._translate(e) from e
-        return iter(()) if cursor is None else self._walk(cursor, prefix)
+        return self._walk(cursor, prefix) if cursor is not None and cursor.key().startswith(prefix) else iter(())
 
     def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
         """All pairs as of the call, unaffected by `renew`. Keep it short: while it is open, LMDB cannot reuse the pages it

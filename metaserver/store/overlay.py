@@ -117,6 +117,8 @@ class Overlay:
         """Changes whose key starts with `prefix` and is greater than `after`, in key order; None when there are none."""
         self._index()
         if len(prefix) >= GROUP_BYTES:
+            if prefix[:GROUP_BYTES] not in self._groups:
+                return None
             keys = self._group_range(prefix[:GROUP_BYTES], prefix, after)
         else:
             heads = self._head_range(prefix, after)
@@ -172,9 +174,7 @@ class Overlay:
     def _group_range(self, head: bytes, prefix: bytes, after: bytes) -> Iterator[bytes]:
         """The keys of one group that a scan of `prefix` after `after` wants; read as they are asked for, not copied,
         because the group of a large directory has many more than the page that is wanted."""
-        group = self._groups.get(head)
-        if group is None:
-            return iter(())
+        group = self._groups[head]
         if isinstance(group, bytes):
             return iter((group,) if group.startswith(prefix) and group > after else ())
         in_order = self._sorted.get(head, 0)

@@ -22,6 +22,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The kinds of keys that snapshots keep. Each begins with the number of its inode.
 KINDS: Final = keys.INODE + keys.DENTRY + keys.LISTING + keys.CHUNK + keys.XATTR + keys.SYMLINK + keys.LINK + keys.TREE
+ENTRIES: Final = keys.DENTRY + keys.LISTING
 #: More spans are replaced by one of ANYWHERE. That keeps too much, but never too little.
 SPANS_MAX: Final = 32
 
@@ -107,7 +108,7 @@ def saved_chunk(key: bytes, value: bytes) -> bytes | None:
 
 def cookie_of(key: bytes, value: bytes) -> int:
     """The cookie of an entry, from either of its keys."""
-    return keys.number_at(key, 9) if key[:1] == keys.LISTING else codec.decode_dentry(value).cookie
+    return int.from_bytes((key if key[:1] == keys.LISTING else value)[9:])
 
 
 def weight(key: bytes, value: bytes | None) -> Usage:
@@ -128,7 +129,8 @@ def find(txn: ReadTxn, ino: int) -> History | None:
 def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] | None:
     """The pair of the state with the version of a key that this snapshot reads. None: it reads the live key."""
     own = keys.version(key, number)
-    if (value := txn.get(own)) is not None:  # a search takes ten times as long
+    # A search takes five times as long as a read. But most entries of a changed directory have no version.
+    if key[0] not in ENTRIES and (value := txn.get(own)) is not None:
         return own, value
     return next(txn.scan(own[:-8], own), None)
 

@@ -93,17 +93,19 @@ class WithSnapshots:
         self._views: dict[int, SnapshotView] = {}  # by the numbers of inodes that were found in a snapshot
 
     def get(self, key: bytes, /) -> bytes | None:
-        value = self._get(key)  # first, because every live read passes here
-        if value is not None:
-            return value
-        # Such a key is a kind (1 byte), an inode number (8, of which the first 2 are the slot), and a rest, such as a name.
+        # A key of an inode is a kind (1 byte), its number (8, of which the first 2 are the slot), and a rest, such as a name.
         if key[1:3] == _LIVE or key[0] not in history.KINDS:
-            return self._entry_of_list(key) if key[9:] == NAME else None
+            value = self._get(key)
+            return self._entry_of_list(key) if value is None and key[9:] == NAME else value
         number = int.from_bytes(key[1:9])
-        if number >> INO_BITS == _LIST:
-            return self._in_list(split(number)[1], key)
-        if (view := self.view_of(number)) is None:
-            return None
+        view = self._views.get(number)
+        if view is None or not view.exists():
+            if (value := self._get(key)) is not None:  # see `may_be_live`
+                return value
+            if number >> INO_BITS == _LIST:
+                return self._in_list(split(number)[1], key)
+            if (view := self.view_of(number)) is None:
+                return None
         value = view.get(_renumbered(key, _LIVE))
         return None if value is None else self._shown(view, number, key[:1], value)
 
@@ -171,21 +173,21 @@ class WithSnapshots:
     def _shown(self, view: SnapshotView, number: int, kind: bytes, value: bytes) -> bytes:
         """The value of a key of the inode `number`, with the inode numbers that it has here."""
         upper = number >> INO_BITS << INO_BITS
-        if kind in (keys.DENTRY, keys.LISTING):
+        ino = number - upper
+        if kind == keys.INODE:
+            if ino == view.snapshot.directory:
+                return codec.with_parent(value, list_of(ino) if has_list(self._txn, self._live(ino)) else 0)
+            parent = codec.inode_parent(value)
+            return codec.with_parent(value, parent and upper | parent)
+        if kind in history.ENTRIES:
             child = upper | codec.entry_ino(value)
             self._remember(child, view)  # the caller asks for it next
             return codec.with_entry_ino(value, child)
-        ino = number - upper
         if kind == keys.TREE:  # the limits of then do not apply now, nor do those above
             account = codec.decode_account(value)
             parent = 0 if ino == view.snapshot.directory else upper | account.parent
             return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)
-        if kind != keys.INODE:
-            return value
-        if ino == view.snapshot.directory:
-            return codec.with_parent(value, list_of(ino) if has_list(self._txn, self._live(ino)) else 0)
-        parent = codec.inode_parent(value)
-        return codec.with_parent(value, parent and upper | parent)
+        return value
 
     # --- `.snapshots` ---------------------------------------------------------------------------------------------------
 
@@ -229,5 +231,5 @@ def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
 
 def _renumbered(key: bytes, upper: bytes) -> bytes:
     """A key of an inode, or the beginning of one, for the same inode in the slot with these two bytes."""
-    key = key[:1] + upper + key[3:]
-    return key[:9] + upper + key[11:] if key[:1] == keys.LINK and len(key) > len(keys.links(0)) else key
+    kind = key[:1]
+    return kind + upper + (key[3:9] + upper + key[11:] if kind == keys.LINK and key[9:] else key[3:])

@@ -35,8 +35,6 @@ _PARENTS_MAX: Final = 64
 _SLOWDOWN: Final = 5
 #: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
 _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
-_SHARED: Final = keys.INLINE + keys.DIGESTS + keys.ACL
-_ENTRIES: Final = keys.DENTRY + keys.LISTING
 _EVERY: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
 #: Most entries change the accounts of the same directories as the one before.
 _decode_inode: Final = lru_cache(1024)(codec.decode_inode)
@@ -79,16 +77,18 @@ class _Before:
 
 
 class Preserver:
-    """A WriteTxn for the entry of this version. Its own snapshots show the state at its end, so they need nothing saved."""
+    """A WriteTxn for the entry of this volume (0: of any) and version. The entry's own snapshots show the state at its end, so
+    they need nothing saved."""
 
-    def __init__(self, txn: WriteTxn, version: int) -> None:
+    def __init__(self, txn: WriteTxn, volume: int, version: int) -> None:
         self._txn = txn
         self.get, self.scan = txn.get, txn.scan
         self._last = catalog.first_number(version) - 1
         self._before = _Before(txn)
         self._histories: dict[int, History | None] = {}  # those that are up to date
         self._containing: dict[int, tuple[Span, ...]] = {0: ()}  # by directory; no operation can change this
-        self._newest: dict[int, int] = {}  # by volume: no snapshot that needs anything saved has a higher number
+        # No snapshot that needs anything saved has a higher number.
+        self._newest = catalog.head(txn, volume, ANYWHERE).newest[0] if volume else self._last
         self._charges: dict[tuple[int, int], Usage] = {}
 
     def put(self, key: bytes, value: bytes, /) -> None:
@@ -113,15 +113,17 @@ class Preserver:
 
     def save(self) -> None:
         """Save what snapshots need of the values that were replaced since the last call."""
+        histories = self._histories
         for number, replaced in self._before.replaced.items():
             ino = int.from_bytes(number)
             for key, old in replaced.items():
-                if key[:1] == keys.HISTORY:
-                    self._histories.pop(ino, None)
-                elif key[0] not in _SHARED and (new := self.get(key)) != old:
-                    if ino not in self._histories:
-                        self._histories[ino] = self._updated(ino)
-                    if (found := self._histories[ino]) is not None and _is_seen(found, key, old, new):
+                if key[0] not in history.KINDS:
+                    if key[:1] == keys.HISTORY:
+                        histories.pop(ino, None)
+                elif (new := self.get(key)) != old:
+                    if ino not in histories:
+                        histories[ino] = self._updated(ino)
+                    if (found := histories[ino]) is not None and _is_seen(found, key, old, new):
                         self._save_once(key, old, found)
         self._before.replaced.clear()
         while self._charges:
@@ -133,18 +135,18 @@ class Preserver:
     def _updated(self, ino: int) -> History | None:
         """The history of an inode that is changing. If it is in further snapshots by now, this saves the inode for them."""
         txn, old = self._txn, history.find(self._txn, ino)
-        if old is not None and old.newest >= self._newest_in(old.volume):
+        if (old is not None and old.newest >= self._newest) or (value := self._before.get(keys.inode(ino))) is None:
             return old
-        if (inode := self._before.inode(ino)) is None:
-            return None
         # Snapshots from `first` on have the inode as it was before this operation, and are not in its history yet.
-        volume, first = inode.volume, max(catalog.first_number(inode.version), old.newest + 1 if old else 0)
-        if first > self._newest_in(volume):
+        first = max(catalog.first_number(codec.inode_version(value)), old.newest + 1 if old else 0)
+        if first > self._newest:
             return old
+        inode = _decode_inode(ino, value)
+        volume = inode.volume
         spans = self._of_directory(ino) if inode.is_dir else _inherited(self._of_parents(inode), inode.version, marks(inode))
-        recent = _clipped(spans, first, self._last)
-        added = {span: number for span in recent if (number := history.newest_in(txn, volume, span))}
-        if not added:
+        if not (recent := _clipped(spans, first, self._last)):
+            return old
+        if not (added := {span: number for span in recent if (number := history.newest_in(txn, volume, span))}):
             return old
         kept = [span for span in (old.spans if old else ()) if history.newest_in(txn, volume, span)]
         new = History(volume, max(added.values()), inode.next_cookie, history.joined(txn, volume, [*kept, *added]))
@@ -153,11 +155,6 @@ class Preserver:
         for number in sorted({*added.values()} - {new.newest}):  # so that a diff finds the inode among its own snapshots
             history.note_change(txn, volume, keys.inode(ino), number)
         return new
-
-    def _newest_in(self, volume: int) -> int:
-        if volume not in self._newest:
-            self._newest[volume] = catalog.head(self._txn, volume, ANYWHERE).newest[0]
-        return self._newest[volume]
 
     def _of_parents(self, inode: Inode) -> tuple[Span, ...]:
         parents = list(islice(ancestors.parents_of(self._before, inode), _PARENTS_MAX + 1))
@@ -219,8 +216,11 @@ class Preserver:
 
 
 def _clipped(spans: tuple[Span, ...], first: int, last: int = keys.U64_MAX) -> list[Span]:
-    shared = [one for one in spans if first <= one.last and one.first <= last and first <= last]
-    return [Span(one.directory, one.scope, max(one.first, first), min(one.last, last)) for one in shared]
+    return [
+        Span(directory, scope, max(low, first), min(high, last))
+        for directory, scope, low, high in spans
+        if first <= high and low <= last and first <= last
+    ]
 
 
 def _inherited(spans: tuple[Span, ...], version: int, flags: int) -> tuple[Span, ...]:
@@ -241,6 +241,8 @@ def _of_child(
 
 def _is_seen(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:
     """Whether a snapshot would see this change of a key. The inode itself is saved with its history."""
-    if key[0] in _ENTRIES:
-        return any(value is not None and history.cookie_of(key, value) < of.horizon for value in (old, new))
-    return key[:1] != keys.INODE
+    if key[0] not in history.ENTRIES:
+        return key[:1] != keys.INODE
+    if old is not None and history.cookie_of(key, old) < of.horizon:
+        return True
+    return new is not None and history.cookie_of(key, new) < of.horizon

@@ -20,7 +20,6 @@ from keelfs.core.write_buffer import merge
 
 #: A scan passes over this many versions of other snapshots. Then it searches, which costs as much.
 _SKIPPED_MAX: Final = 8
-_ENTRIES: Final = keys.DENTRY + keys.LISTING
 
 
 class _Directory(NamedTuple):
@@ -53,7 +52,7 @@ class SnapshotView:
         value = txn.get(key) if found is None else history.saved_value(found[1])
         if value is not None and kind in keys.INODE:
             return value if codec.inode_version(value) <= self._version else None
-        if value is not None and kind in _ENTRIES:
+        if value is not None and kind in history.ENTRIES:
             directory = self._directory(int.from_bytes(key[1:9]))
             return value if directory is not None and self._has_entry(directory, key, value) else None
         return value
@@ -65,7 +64,7 @@ class SnapshotView:
         ino = keys.number_at(prefix)
         if self._has_changed(prefix):
             pairs = merge(self._saved(prefix, after), pairs)
-        if prefix[0] not in _ENTRIES:
+        if prefix[0] not in history.ENTRIES:
             return pairs
         if (directory := self._directory(ino)) is None:
             return iter(())
