@@ -128,11 +128,11 @@ def find(txn: ReadTxn, ino: int) -> History | None:
 
 def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] | None:
     """The pair of the state with the version of a key that this snapshot reads. None: it reads the live key."""
-    own = keys.version(key, number)
     # A search takes five times as long as a read. But most entries of a changed directory have no version.
-    if key[0] not in ENTRIES and (value := txn.get(own)) is not None:
+    if key[0] not in ENTRIES and (value := txn.get(own := keys.version(key, number))) is not None:
         return own, value
-    return next(txn.scan(own[:-8], own), None)
+    after = keys.version(key, number - 1)
+    return next(txn.scan(after[:-8], after), None)
 
 
 def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, Saved] | None:
