@@ -34,6 +34,17 @@ _RECENT_MAX: Final = 1024
 _NAMES_FEW: Final = 16
 
 
+def is_left_at(txn: ReadTxn, one: Snapshot, path: bytes) -> bool:
+    """Whether a grant's path led to this snapshot's root until its directory was removed. Such a grant stays valid."""
+    fits = bool(one.path) and components(path) == [*components(one.path), namespace.NAME, one.name]
+    return fits and one.scope is Scope.USER and _is_removed(txn, one.directory)
+
+
+def _is_removed(txn: ReadTxn, directory: int) -> bool:
+    now = find(txn, directory)
+    return now is None or reads.is_removed(txn, now._replace(parent=now.ino))
+
+
 class Subtree:
     """`top` is the grant's directory. `generation` must return a new number after any directory of the volume was moved,
     removed or given other permissions. Without it, the object is valid for one state only."""
@@ -84,8 +95,7 @@ class Subtree:
             return False
         if not one.path or components(one.path)[: len(self._path)] != self._path:
             return False
-        now = find(self._txn, ino)
-        return now is None or reads.is_removed(self._txn, now._replace(parent=now.ino))
+        return _is_removed(self._txn, ino)
 
     def _recent_parents(self, inode: Inode) -> Iterator[int]:
         for ino in reversed([*self._recent]) if inode.nlink > _NAMES_FEW else ():

@@ -14,11 +14,12 @@ from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Grant, Role, components
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
+from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.namespace import WithSnapshots, root_of, spelled_out
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
-from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.access.subtree import Subtree, is_left_at
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
@@ -141,7 +142,7 @@ class Attachments:
             budget.share.charge(ATTACH_S)
             if not attach.session and not attach.diagnostic:
                 await self.admission.reach(volume, path)
-            await self._root(volume, path, self.permits.subtree(grant, self._directory(volume, grant.path)), caller)
+            await self._root(volume, path, await self._subtree(volume, grant, caller), caller)
         except Denied:
             return False
         except AttachRefused as refused:
@@ -157,8 +158,8 @@ class Attachments:
         if attach.subdir and not attach.session and not attach.diagnostic:
             await self.admission.reach(volume, attach.subdir)
         outer = self.permits.outer_grant(caller, attach.volume, attach.subdir)
-        way = self.permits.subtree(outer, self._directory(volume, outer.path)) if outer is not None else None
-        subtree = self.permits.subtree(grant, self._directory(volume, grant.path, way))
+        way = await self._subtree(volume, outer, caller) if outer is not None else None
+        subtree = await self._subtree(volume, grant, caller, way)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         at_source = self.forwarded_sessions
         forwarded = await at_source.open(attach, permit) if at_source is not None else None
@@ -213,12 +214,27 @@ class Attachments:
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
         return volume
 
+    async def _subtree(self, volume: Volume, grant: Grant, caller: Caller, way: Subtree | None = None) -> Subtree:
+        """`way`: of the grant that a token narrows."""
+
+        def is_meant(one: Snapshot) -> bool:
+            return is_left_at(self.txn, one, grant.path) and (way is None or way.shows(one))
+
+        try:
+            top = self._directory(volume, grant.path, way)
+        except AttachRefused:
+            found = await recorded_paths.find(self.txn, volume.id, grant.path, is_meant, self.budgets.of(caller).share)
+            if found is None:
+                raise
+            top = self._directory(volume, grant.path, way, root_of(found[0]), found[1])
+        return self.permits.subtree(grant, top)
+
     async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: Caller) -> Inode:
         """The directory that a session mounts."""
         try:
             return self._directory(volume, path, subtree)
         except AttachRefused:
-            found = await recorded_paths.find(self.txn, subtree, path, self.budgets.of(caller).share)
+            found = await recorded_paths.find(self.txn, volume.id, path, subtree.shows, self.budgets.of(caller).share)
             if found is None:
                 raise
         return self._directory(volume, path, subtree, root_of(found[0]), found[1])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -11,23 +11,24 @@ from keelfs.core.access.grant import components
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.session.turns import Share
 
 _PAGE: Final = 256
 
 
-async def find(txn: ReadTxn, subtree: Subtree, path: bytes, share: Share) -> tuple[Snapshot, int] | None:
-    """The newest snapshot inside `subtree` whose record fits the beginning of a path, and how many names that are."""
+async def find(
+    txn: ReadTxn, volume: int, path: bytes, accepts: Callable[[Snapshot], bool], share: Share
+) -> tuple[Snapshot, int] | None:
+    """The newest accepted snapshot whose record fits the beginning of a path, and how many names that are."""
     names = components(path)
     if namespace.NAME not in names[:-1]:
         return None
     at = names.index(namespace.NAME)
-    async for number in share.paced(_numbers(txn, subtree.volume)):
-        one = catalog.by_number(txn, subtree.volume, number)
+    async for number in share.paced(_numbers(txn, volume)):
+        one = catalog.by_number(txn, volume, number)
         if one is None or one.scope is not Scope.USER or one.name != names[at + 1] or not one.path:
             continue
-        if components(one.path) == names[:at] and subtree.shows(one):
+        if components(one.path) == names[:at] and accepts(one):
             return one, at + 2
     return None
 

@@ -25,12 +25,13 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Inode
-from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import WithSnapshots, root_of, split
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, Policy
-from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.access.subtree import Subtree, is_left_at
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.open_files import OpenFiles
@@ -160,8 +161,17 @@ class Permits:
         path, subtree = permit.grant.path, permit.subtree
         if not path:
             return False
+
+        def resolve(path: bytes) -> Inode:
+            try:
+                return reads.resolve(self._txn, reads.volume(self._txn, subtree.volume).root, path)
+            except FsError:
+                one = catalog.in_slot(self._txn, subtree.volume, split(subtree.top)[0])
+                if one is None or not is_left_at(self._txn, one, path):
+                    raise
+                return reads.getattr(self._txn, root_of(one))
+
         try:
-            resolve = partial(reads.resolve, self._txn, reads.volume(self._txn, subtree.volume).root)
             top, outer = resolve(path), self.outer_grant(permit.caller, permit.volume, permit.path)
             return top.ino != subtree.top or (outer is not None and not self.subtree(outer, resolve(outer.path)).contains(top))
         except (FsError, CorruptState, Denied):

@@ -160,6 +160,26 @@ async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, a
     assert not await delete(admin, number)
 
 
+async def test_a_grant_for_one_snapshot_outlives_its_directory_but_does_not_follow_it(site: Site, admin: Peer) -> None:
+    top, leader, path = await mkdir(admin, b"kept"), site.server.leader_state, b"kept/data/.snapshots/v1"
+    data = await mkdir(admin, b"data", top)
+    first, second = [await snap(admin, data, name, path=b"/kept/data") for name in (b"v1", b"v2")]
+    reader = await site.mounted("reader", path=path)
+    assert leader is not None
+    (session,) = [one for one in leader.sessions if one.id == reader.attached.session]
+    ino_of(await send(admin, pb.RmDir(parent=top, name=b"data")))
+    assert leader.tables.permits.review(session) is None
+    await reader.close()
+    reader = await site.client("reader").peer(subdir=path, session=session.id, secret=reader.attached.secret)
+    assert (await site.client("reader").peer(subdir=b"kept/data@v1")).root == number_in(catalog.slot_of(first), data)
+    assert await stat(reader, number_in(catalog.slot_of(second), data)) == errno.ENOENT
+
+    await snap(admin, await mkdir(admin, b"other", top), path=b"/kept/other")
+    ino_of(await send(admin, pb.Rename(parent=top, name=b"other", parent2=top, name2=b"moved")))
+    with pytest.raises(Disconnected):
+        await site.mounted("late", path=b"kept/other/.snapshots/v1")
+
+
 async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -> None:
     live, other = await sample(admin, b"heard"), await site.admin.peer()
 
