@@ -22,6 +22,7 @@ from keelfs.csi.names import RESERVED_PREFIXES
 PLACEHOLDER: Final = re.compile(r"\$\{([^}]*)\}")
 #: One name in a path that the controller makes. It cannot begin with a dot, as the controller's own directory does.
 PLAIN_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,254}"
+SNAPSHOTS: Final = ".snapshots"
 
 _QUANTITY: Final = r"(\d{1,20}(?:\.\d{1,9})?)(?:([KMGTPE]i|[mkMGTPE])|[eE](-?\d{1,2}))?"
 _UNITS: Final = {"m": Fraction(1, 1000)} | {unit: Fraction(1000**power) for power, unit in enumerate("kMGTPE", 1)}
@@ -37,6 +38,11 @@ def quantity(text: str, scale: int = 1) -> int:
     if found is None:
         raise ClientError(f"{text[:40]!r} is not a quantity; write for example 10Gi", exit_code=ExitCode.USAGE)
     return math.ceil(Fraction(f"{found[1]}e{found[3] or 0}") * _UNITS.get(found[2], 1) * scale)
+
+
+def in_snapshot(path: str) -> bool:
+    """Whether a volume's path leads into a snapshot. Such a volume has no quota, and shares no mount."""
+    return SNAPSHOTS in path.split("/")
 
 
 def _like(pattern: str, advice: str) -> AfterValidator:

@@ -38,8 +38,13 @@ def source(text: str) -> dict[str, Any]:
     return {"volume_content_source": {"snapshot": {"snapshot_id": text}} if "@" in text else {"volume": {"volume_id": text}}}
 
 
+def reading(text: str) -> dict[str, Any]:
+    """The fields of CreateVolume for a ReadOnlyMany claim with this source."""
+    return source(text) | {"volume_capabilities": [capability(Mode.MULTI_NODE_READER_ONLY)]}
+
+
 class Scene:
-    """The volume `vol` has a trash. The client `csi` has a grant with quotas for /k8s."""
+    """The volume `vol` has a trash. The client `csi` has a grant with quotas and snapshots for /k8s."""
 
     def __init__(self, site: Site, channel: grpc.aio.Channel, root: Peer, directory: Path) -> None:
         self.site = site
@@ -112,6 +117,13 @@ class Scene:
             listed = [one async for page in stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol")) for one in page.quotas]
         return {one.path.decode()[1:]: one.limits.bytes for one in listed if one.path.startswith(b"/k")}
 
+    async def snapshots(self) -> set[str]:
+        """The name and the holds of each, also of removed directories."""
+        asked = [pb.ListSnapshots(ino=self.root.root, displaced=b"/")]
+        asked += [pb.ListSnapshots(ino=await self.ino(path)) for path in await self.quotas()]
+        found = [one for request in asked for one in (await self.root.read(list_snapshots=request)).snapshots]
+        return {" ".join([one.name.decode(), *one.holds]) for one in found}
+
     async def state(self) -> set[str]:
         """Everything that a call could leak, once the controller's sessions have ended."""
         leader = self.site.server.leader_state
@@ -121,7 +133,8 @@ class Scene:
             volumes = {f"volume {one.name}" for one in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
         objects = {f"object {path.relative_to(self.store)}" for path in self.store.rglob("*") if path.is_file()}
         quotas = {f"quota {path} {size}" for path, size in (await self.quotas()).items()}
-        return (await self.paths() - {"k8s/.csi", "k8s/.csi/volumes", "k8s/.csi/snapshots"}) | volumes | objects | quotas
+        paths = await self.paths() - {"k8s/.csi", "k8s/.csi/volumes", "k8s/.csi/snapshots"}
+        return paths | volumes | objects | quotas | await self.snapshots()
 
 
 def _text(path: str) -> str:
@@ -142,5 +155,5 @@ async def scene_in(directory: Path) -> AsyncIterator[Scene]:
         await site.admin.make_volume(trash_days=1)
         scene = Scene(site, channel, await site.admin.peer(), directory)
         await scene.mkdir("k8s")
-        await site.grant("csi", path=b"k8s", quotas=True)
+        await site.grant("csi", path=b"k8s", quotas=True, snapshots=True)
         yield scene

@@ -24,7 +24,7 @@ from keelfs.csi.controller.tree import Tree
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
-from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, scene_in, source
+from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, reading, scene_in, source
 from tests.waiting import until
 
 VOLUME, SNAPSHOT = "vol/k8s:pvc-a", "vol/k8s@snapshot-a"
@@ -113,6 +113,8 @@ CREATIONS: list[tuple[dict[str, Any], dict[str, Any], Code]] = [
     ({}, source("other/k8s:pvc-a"), BAD),
     ({}, source("vol/k8s:pvc-gone"), Code.NOT_FOUND),
     ({}, source("vol/k8s@snapshot-gone"), Code.NOT_FOUND),
+    ({}, reading("vol/k8s@snapshot-gone"), Code.NOT_FOUND),
+    ({}, {"name": "pvc-a", **reading(SNAPSHOT)}, Code.ALREADY_EXISTS),
     ({}, source("vol/k8s/gone@snapshot-a"), Code.NOT_FOUND),
     ({}, source("a-static-volume"), Code.NOT_FOUND),
     ({}, source("vol/elsewhere:pvc-a"), Code.PERMISSION_DENIED),
@@ -192,7 +194,7 @@ async def test_a_wrong_secret_gets_its_code_and_changes_nothing(scene: Scene) ->
     rows = [(method, valid | {"secrets": secret}, code) for method, valid in calls.items() for secret, code in secrets]
     rows += [
         (one, calls[one] | {"secrets": scene.secret("weak")}, Code.PERMISSION_DENIED)
-        for one in ("CreateVolume", "ControllerExpandVolume")
+        for one in ("CreateVolume", "ControllerExpandVolume", "CreateSnapshot")
     ]
     rows += [("CreateVolume", scene.creation("pvc-b", {"volume": "gone"}, secrets=scene.secret("admin")), BAD)]
     await require_codes(scene, rows)
@@ -224,9 +226,12 @@ def steps(scene: Scene) -> dict[str, Step]:
     make = ("CreateVolume", scene.creation("pvc-b", OWN_VOLUME | {"store": f"file://{scene.store}"}, **admin))
     destroy = ("DeleteVolume", {"volume_id": "csi-pvc-b:pvc-b", **admin})
     expand = ("ControllerExpandVolume", {"volume_id": "vol/k8s:pvc-b", "capacity_range": {"required_bytes": 2 * MIB}})
+    read = ("CreateVolume", scene.creation("pvc-b", **reading(SNAPSHOT)))
     return {
         "create": Step(create, None, delete),
         "restore": Step(("CreateVolume", scene.creation("pvc-b", **source(SNAPSHOT))), None, delete),
+        "read": Step(read, None, delete),
+        "delete a reader": Step(delete, read, None),
         "clone": Step(("CreateVolume", scene.creation("pvc-b", **source(VOLUME))), None, delete),
         "expand": Step(expand, create, delete),
         "delete": Step(delete, create, None),
@@ -242,6 +247,8 @@ CRASHES = [
     *((name, "repeated") for name in ("restore", "expand", "delete", "snapshot", "delete a snapshot", "delete a volume")),
     ("create", "undone"),
     *(pytest.param(name, "repeated", marks=pytest.mark.soak) for name in ("create", "clone", "create a volume")),
+    *(pytest.param("read", then, marks=pytest.mark.soak) for then in ("repeated", "undone")),
+    pytest.param("delete a reader", "repeated", marks=pytest.mark.soak),
     *(pytest.param(name, "undone", marks=pytest.mark.soak) for name in ("restore", "snapshot", "expand", "create a volume")),
 ]
 
@@ -353,6 +360,53 @@ async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, n
         assert await scene.state() == start
 
 
+@pytest.mark.soak
+async def test_after_a_crash_at_any_step_the_last_reader_still_takes_its_snapshot_along(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crashes, start, every = Crashes(monkeypatch), await scene.state(), steps(scene)
+    for count in itertools.count(1):
+        await send(scene, every["snapshot"].call)
+        await scene.create("pvc-b", **reading("vol/k8s@snapshot-b"))
+        await send(scene, every["delete a snapshot"].call)
+        crashes.left = count
+        code, crashes.left = await outcome(send(scene, every["delete"].call)), 0
+        await send(scene, every["delete"].call)
+        assert await scene.state() == start, count
+        if code is Code.OK:
+            break
+    assert count > 5
+
+
+async def test_a_reader_that_races_with_the_deletion_is_refused_and_leaves_nothing(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, first_names = Tree.directory, Tree.first_names
+    arrived, looked, ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def add_late(tree: Tree, parent: int, name: str, mode: int) -> int:
+        if name.startswith("reader-"):
+            arrived.set()
+            await looked.wait()
+        return await directory(tree, parent, name, mode)
+
+    async def look_early(tree: Tree, ino: int) -> set[bytes]:
+        found = await first_names(tree, ino)
+        if not looked.is_set():
+            looked.set()
+            await ended.wait()
+        return found
+
+    monkeypatch.setattr(Tree, "directory", add_late)
+    monkeypatch.setattr(Tree, "first_names", look_early)
+    reader = asyncio.create_task(outcome(scene.create("pvc-b", **reading(SNAPSHOT))))
+    reader.add_done_callback(lambda _: ended.set())
+    await until(arrived.is_set)
+    await scene.call("DeleteSnapshot", snapshot_id=SNAPSHOT)
+    assert await reader is Code.NOT_FOUND
+    assert not [one for one in await scene.state() if "snapshot-a" in one or "pvc-b" in one]
+
+
 async def test_of_claims_that_race_for_one_path_only_one_gets_it(scene: Scene) -> None:
     pattern, start = {"pathPattern": "${pvc.namespace}/${pvc.name}"}, await scene.state()
     codes = await asyncio.gather(*(outcome(scene.create(f"pvc-{number}", pattern)) for number in range(6)))
@@ -367,11 +421,11 @@ async def test_of_claims_that_race_for_one_path_only_one_gets_it(scene: Scene) -
 async def test_slow_claims_of_one_namespace_leave_workers_for_the_others(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, gate = [], asyncio.Event()
 
-    async def slow(secret: object, wanted: volumes.VolumeRequest) -> int:
+    async def slow(secret: object, wanted: volumes.VolumeRequest) -> volumes.Created:
         if wanted.name != "modest":
             begun.append(wanted.name)
             await gate.wait()
-        return MIB
+        return volumes.Created(wanted.path, MIB)
 
     monkeypatch.setattr(volumes, "create", slow)
     greedy = [asyncio.create_task(outcome(scene.create(f"pvc-{number}"))) for number in range(ADMITTED_MAX + 2)]

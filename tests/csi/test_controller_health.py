@@ -17,11 +17,11 @@ from tests.csi.objects import bound
 SECRET = "volume.kubernetes.io/provisioner-deletion-secret-"
 
 
-def api_with(*teams: str, **status: Any) -> AsyncMock:
+def api_with(*teams: str, path: str = "", **status: Any) -> AsyncMock:
     """Each team has a claim, and its own Secret."""
     objects: list[Json] = []
     for team in teams:
-        claim, volume = bound("data", team)
+        claim, volume = bound("data", team, path=path or f"claims/{team}/data")
         claim["metadata"]["resourceVersion"], claim["status"] = "7", claim["status"] | status
         volume["metadata"]["annotations"] = {f"{SECRET}name": "own", f"{SECRET}namespace": team}
         objects += (claim, volume)
@@ -49,6 +49,12 @@ async def test_a_claim_that_another_replica_has_changed_gets_no_second_event(mon
     await health.check(api)
     assert api.patch.call_args.args[3]["metadata"] == {"resourceVersion": "7"}
     assert warned(api) == [("next", "VolumeMissing")]
+
+
+async def test_a_claim_in_a_snapshot_is_not_missing_for_lack_of_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_quotas", AsyncMock(return_value={}))
+    await health.check(api := api_with("team", path="claims/source/.snapshots/s"))
+    assert not warned(api)
 
 
 async def test_a_condition_that_the_provisioner_of_0_2_has_left_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:

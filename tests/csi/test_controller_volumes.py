@@ -11,6 +11,9 @@ from typing import Any
 import grpc
 import pytest
 
+from keelfs.core import machine
+from keelfs.core.cluster import formats
+from keelfs.core.entry import CreateSnapshot
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
 from keelfs.csi.controller.tree import Tree
@@ -22,7 +25,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import meta_pb2 as pb
-from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, scene_in, source
+from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, reading, scene_in, source
 
 
 @pytest.fixture
@@ -91,7 +94,7 @@ async def test_a_class_may_keep_its_pods_where_the_caches_are(scene: Scene) -> N
         assert list(made.accessible_topology) == places
 
 
-async def test_a_snapshot_is_out_of_reach_and_outlives_its_volume(scene: Scene) -> None:
+async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
     made = await scene.create("pvc-a")
     await scene.fill("k8s/pvc-a/before", 8192)
     cut = {"name": "snapshot-a", "source_volume_id": made.volume_id}
@@ -101,7 +104,10 @@ async def test_a_snapshot_is_out_of_reach_and_outlives_its_volume(scene: Scene) 
     await scene.fill("k8s/pvc-a/after", 1)
     assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/before", "k8s/pvc-a/after"}
     pod = await scene.site.mounted("pod", path=b"k8s/pvc-a")
-    assert (await pod.read(getattr=pb.GetAttr(ino=await scene.ino("k8s/.csi/snapshots/snapshot-a/data/before")))).errno
+    assert await scene.snapshots() == {"snapshot-a kubernetes"}
+    (own,) = (await pod.read(list_snapshots=pb.ListSnapshots(ino=pod.root))).snapshots
+    release = pb.HoldSnapshot(number=own.number, hold="kubernetes", release=True)
+    assert (await pod.change(hold_snapshot=release)).errno == errno.EPERM
     hidden = await scene.stat("k8s/.csi")
     assert hidden is not None
     assert (hidden.uid, stat.S_IMODE(hidden.mode)) == (0, 0o700)
@@ -126,12 +132,82 @@ async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene
             admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=b"k8s"), bytes=MIB + 4096)
         )
     before = await scene.state()
-    for call in (
-        scene.create("pvc-b", **source(made.volume_id)),
-        scene.call("CreateSnapshot", name="s", source_volume_id=made.volume_id),
+    with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
+        await scene.create("pvc-b", **source(made.volume_id))
+    assert await scene.state() == before
+    await scene.call("CreateSnapshot", name="s", source_volume_id=made.volume_id)  # these two copy nothing
+    await scene.create("pvc-b", **reading("vol/k8s@s"))
+
+
+async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_along(scene: Scene) -> None:
+    start, made = await scene.state(), await scene.create("pvc-a")
+    await scene.fill("k8s/pvc-a/file", 8192)
+    await scene.call("CreateSnapshot", name="s", source_volume_id=made.volume_id)
+    first, second = [await scene.create(name, **reading("vol/k8s@s")) for name in ("data", "pvc-c")]
+    assert (first.volume_context["path"], first.capacity_bytes) == ("k8s/pvc-a/.snapshots/s", MIB)
+    assert await scene.quotas() == {"k8s/pvc-a": MIB}
+    elsewhere = await scene.create("pvc-d", {"directory": "k8s/other"}, **reading("vol/k8s@s"))
+    assert await scene.paths(elsewhere.volume_context["path"]) == {"k8s/other/pvc-d/file"}
+    await scene.call("DeleteVolume", volume_id=made.volume_id)
+    await scene.call("DeleteSnapshot", snapshot_id="vol/k8s@s")
+    await scene.call("DeleteVolume", volume_id=second.volume_id)
+
+    assert await scene.snapshots() == {"s kubernetes"}
+    assert await scene.create("data", **reading("vol/k8s@s")) == first
+    grown = await scene.call("ControllerExpandVolume", volume_id=first.volume_id, capacity_range={"required_bytes": 2 * MIB})
+    assert grown.capacity_bytes == 2 * MIB
+    clone = await scene.create("pvc-a", **source(first.volume_id))
+    assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/file"}
+    for method, fields, words in (
+        ("GetSnapshot", {"snapshot_id": "vol/k8s@s"}, "NOT_FOUND"),
+        ("CreateVolume", scene.creation("pvc-e", **reading("vol/k8s@s")), "NOT_FOUND"),
+        ("CreateSnapshot", {"name": "s", "source_volume_id": made.volume_id}, "claims still use it"),
+        ("CreateSnapshot", {"name": "t", "source_volume_id": first.volume_id}, "use that snapshot"),
     ):
-        with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
-            await call
+        with pytest.raises(grpc.aio.AioRpcError, match=words):
+            await scene.call(method, **fields)
+
+    mount = await scene.site.admin.peer(subdir=first.volume_context["path"].encode())
+    assert not (await mount.lookup(b"file", mount.root)).errno
+    with pytest.raises(grpc.aio.AioRpcError, match=r"(?s)FAILED_PRECONDITION.*is mounted"):
+        await scene.call("DeleteVolume", volume_id=first.volume_id)
+    await mount.send(pb.ClientFrame(detach=True))
+    await mount.ending()
+    for one in (first, clone, elsewhere):
+        await scene.call("DeleteVolume", volume_id=one.volume_id)
+    assert {one for one in await scene.state() if not one.startswith((".trash", "k8s/other"))} == start - {".trash"}
+
+
+async def test_the_clones_that_0_2_made_as_snapshots_are_restored_and_deleted(scene: Scene) -> None:
+    made = await scene.create("pvc-a")
+    await scene.mkdir("k8s/.csi/snapshots")
+    for name in ("old", "begun"):
+        await scene.mkdir(f"k8s/.csi/snapshots/{name}")
+        record = f'{{"name":"{name}","source":"{made.volume_id}","path":"","terms":"","skip_trash":false}}'.encode()
+        ino = await scene.ino(f"k8s/.csi/snapshots/{name}")
+        await scene.change(setxattr=pb.SetXattr(ino=ino, name=b"trusted.keelfs.record", value=record))
+    await scene.mkdir("k8s/.csi/snapshots/old/data")
+    await scene.fill("k8s/.csi/snapshots/old/data/file", 8192)
+    for name, size in (("old", 8192), ("begun", 0)):
+        assert (await scene.call("CreateSnapshot", name=name, source_volume_id=made.volume_id)).snapshot.size_bytes == size
+    assert await scene.snapshots() == {"begun kubernetes"}
+    for name, fields in (("pvc-b", source("vol/k8s@old")), ("pvc-c", reading("vol/k8s@old"))):
+        assert await scene.paths((await scene.create(name, **fields)).volume_context["path"]) == {f"k8s/{name}/file"}
+    await scene.call("DeleteSnapshot", snapshot_id="vol/k8s@old")
+    assert await scene.stat("k8s/.csi/snapshots/old") is None
+
+
+async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut = {"name": "s", "source_volume_id": (await scene.create("pvc-a")).volume_id}
+    await scene.mkdir("k8s/pvc-a/.snapshots")
+    await scene.site.grant("old", path=b"k8s", quotas=True)
+    before = await scene.state()
+    with pytest.raises(grpc.aio.AioRpcError, match=r"named \.snapshots at its top; rename it"):
+        await scene.call("CreateSnapshot", **cut)
+    monkeypatch.setitem(machine.OPS, CreateSnapshot, machine.OPS[CreateSnapshot]._replace(since=formats.NEWEST + 1))
+    for name, words in (("admin", "needs a state of format"), ("old", "--snapshots")):
+        with pytest.raises(grpc.aio.AioRpcError, match=f"{words}.*keelfs cluster finalize"):
+            await scene.call("CreateSnapshot", **cut, secrets=scene.secret(name))
     assert await scene.state() == before
 
 
@@ -144,7 +220,7 @@ async def test_reclaim_decides_whether_the_trash_keeps_the_data(scene: Scene, re
     await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
     await scene.call("DeleteSnapshot", snapshot_id="vol/k8s@s", secrets=admin)
     assert await scene.stat("k8s/pvc-a") is None
-    assert len([path for path in await scene.paths(".trash") if path.endswith("/file")]) == 2 * is_kept
+    assert len([path for path in await scene.paths(".trash") if path.endswith("/file")]) == is_kept
 
 
 async def test_a_directory_that_has_taken_the_place_of_a_claim_is_left_alone(scene: Scene) -> None:

@@ -65,6 +65,28 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
 
 
+@pytest.mark.soak
+def test_a_snapshot_has_its_own_mount_which_outlives_the_directory(scene: Scene) -> None:
+    for name in ("read", "unread"):
+        (scene.shared / "a" / name).write_text(name)
+    scene.cluster.keelfs("snapshot", "create", scene.shared / "a", "s")
+    given = {"path": f"{scene.name}/a/.snapshots/s", "mountSharing": "class"}
+    read_only = {"volume_capability": capability(Mode.MULTI_NODE_READER_ONLY, volume_mount_group="7")}
+    first = scene.use("a", "p1", given, **read_only)
+    assert ((first / "read").read_text(), token(scene).limit.path.decode()) == ("read", given["path"])
+    with pytest.raises(OSError, match="Read-only"):
+        (first / "new").touch()
+    scene.cluster.keelfs("file", "remove", scene.shared / "a")
+    (scene.shared / "a").mkdir()  # a restored claim of the same name
+    scene.kill_pods()  # the next pod must resume the session
+    assert (first / "unread").read_text() == "unread"
+    assert sorted(os.listdir(scene.use("b", "p1", given, **read_only))) == ["read", "unread"]
+    assert not scene.call("GetVolumeStats").volume_condition.abnormal
+    scene.leave("a")
+    scene.leave("b")
+    scene.cluster.keelfs("snapshot", "delete", scene.shared / "a", "s")
+
+
 def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
     require_kernel()
     scene.kill_driver()

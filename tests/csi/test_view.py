@@ -331,3 +331,10 @@ async def test_a_kubernetes_that_hangs_holds_up_no_other_page(monkeypatch):
         for task in (left := asyncio.all_tasks() - before):
             task.cancel()
         await asyncio.wait(left)
+
+
+def test_a_claim_in_a_snapshot_is_never_full_and_has_its_own_mount():
+    reader = bound("data", path="claims/source/.snapshots/s", mountSharing="class")
+    made = survey(*reader, mount_pod("shared", "", sharing="class"), limits=[limit("claims/source", "")])
+    assert problem(made) is None
+    assert [one.name for one in made.tables["pods"][0].mounts] == ["m"]

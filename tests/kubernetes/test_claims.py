@@ -77,6 +77,44 @@ def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, name
     assert not quotas(release).keys() & set(map(path_of, volumes))
 
 
+def snapshots(release: Release) -> list[Json]:
+    """Those of deleted claims."""
+    return list(json.loads(release.keelfs("snapshot", "list", "--json", "keel://localhost/main/claims").stdout))
+
+
+def test_a_read_only_claim_mounts_its_snapshot_and_outlives_the_volumesnapshot_and_the_source(
+    release: Release, namespace: Namespace
+) -> None:
+    namespace.claim("data")
+    namespace.pod("writer", "data")
+    namespace.wait_ready("writer")
+    namespace.sh("writer", "echo old > /data/note; echo unread > /data/other; sync /data/*")
+    namespace.apply(snapshot("v1", "data"))
+    content = namespace.wait("volumesnapshot", "v1", is_cut)["status"]["boundVolumeSnapshotContentName"]
+    assert namespace.sh("writer", "echo new > /data/note; cat /data/.snapshots/*/note") == "old"
+    namespace.claim("v1", accessModes=["ReadOnlyMany"], dataSource=from_snapshot("v1"))
+    namespace.pod("early", "v1", node="node1")
+    namespace.wait_ready("early")
+    source, reader = volume_of(namespace, "data"), volume_of(namespace, "v1")
+    directory, _, name = path_of(reader).partition("/.snapshots/")
+    assert directory == path_of(source)
+
+    for kind, one in (("pod", "writer"), ("volumesnapshot", "v1"), ("pvc", "data")):
+        namespace.delete(kind, one)
+    eventually(lambda: not namespace.get("pv", source["metadata"]["name"]), "the end of the source")
+    eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the VolumeSnapshot")
+    namespace.pod("late", "v1", node="node2")
+    namespace.wait_ready("late")
+    for pod in ("early", "late"):
+        assert namespace.sh(pod, "cat /data/*; touch /data/new || echo refused").split() == ["old", "unread", "refused"]
+    assert [one["holds"] for one in snapshots(release) if one["name"] == name] == [["kubernetes"]]
+
+    for kind, one in (("pod", "early"), ("pod", "late"), ("pvc", "v1")):
+        namespace.delete(kind, one, wait=False)
+    eventually(lambda: not namespace.get("pv", reader["metadata"]["name"]), "the end of the read-only claim")
+    assert name not in [one["name"] for one in snapshots(release)]
+
+
 def test_a_claim_binds_within_10_s_while_another_namespace_creates_and_deletes_40(
     release: Release, namespace: Namespace
 ) -> None:

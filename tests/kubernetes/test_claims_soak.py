@@ -13,7 +13,7 @@ from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.control_plane import S3_KEYS
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import STORE, Release
-from tests.kubernetes.test_claims import is_cut, path_of, quotas, snapshot, volume_of
+from tests.kubernetes.test_claims import is_cut, path_of, quotas, snapshot, snapshots, volume_of
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -108,6 +108,7 @@ def test_claims_end_without_a_controller_and_their_data_follows(release: Release
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert path_of(volume) not in quotas(release)
     assert "snapshot-" not in release.keelfs("file", "summary", "keel://localhost/main/claims/.csi/snapshots").stdout
+    assert path_of(volume) not in [one["former_path"] for one in snapshots(release)]
 
 
 def test_many_claims_bind_while_the_leading_controller_is_killed(release: Release, namespace: Namespace) -> None:

@@ -1,10 +1,15 @@
 """The controller's records, in `.csi` in the directory of a class. Only root can enter it, and no claim contains it.
 
-    .csi/volumes/NAME           an entry: a directory with a Record as an extended attribute
-    .csi/volumes/NAME/data      the claim's directory, until it is complete and moves to its path
-    .csi/snapshots/NAME/data    a snapshot
+    .csi/volumes/NAME                 an entry: a directory with a Record as an extended attribute
+    .csi/volumes/NAME/data            the claim's directory, until it is complete and moves to its path
+    .csi/snapshots/NAME               the entry of the snapshot NAME of a claim's directory
+    .csi/snapshots/NAME/reader-NAME   an empty directory for each read-only claim that mounts the snapshot
+    .csi/snapshots/NAME/data          a clone, which version 0.2 made instead of a snapshot
 
 An entry is created before anything else, and removed after everything else. So a repeated call finds what a crash has left.
+
+A snapshot goes when its entry is marked as deleted and has no readers. A reader adds itself before it looks for the mark, and a
+deletion sets the mark before it looks for readers. So they need no lock, even in two controllers.
 """
 
 from __future__ import annotations
@@ -18,18 +23,24 @@ from pydantic import BaseModel, ValidationError
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
+from keelfs.csi.controller.tree import GONE, Tree
+from keelfs.csi.parameters import SNAPSHOTS, in_snapshot
 from keelfs.csi.serving import CsiError, code_of
 from keelfs.metaserver.activity.claims import MARK
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from keelfs.csi.controller.tree import Tree
+    from keelfs.protos import meta_pb2 as pb
 
 DATA: Final = "data"
 #: On an entry: the inode of the claim's directory, once that has its owner, data and quota. After a restore from a
 #: backup, only MARK on that directory ties the two together, but a privileged pod can change it.
+#: It is 0 for a claim that has become a reader of its snapshot.
 MADE: Final = b"trusted.keelfs.made"
+#: On the entry of a snapshot whose VolumeSnapshot is gone.
+DELETED: Final = b"trusted.keelfs.deleted"
+_READER: Final = "reader-"
 _RECORD: Final = b"trusted.keelfs.record"
 
 
@@ -38,7 +49,7 @@ class Record(BaseModel, frozen=True):
 
     name: str  # as the caller gave it
     source: str = ""  # an ID
-    path: str = ""  # of a claim's directory, below the directory of the class
+    path: str = ""  # of the data, below the directory of the class; empty for a clone of version 0.2
     terms: str = ""  # a digest of the parameters that shape the directory
     skip_trash: bool = False  # deleting it bypasses the trash
 
@@ -52,9 +63,17 @@ class CatalogEntry:
     @property
     def path(self) -> str:
         """Of the data."""
-        if self.handle.kind is HandleKind.SNAPSHOT:
-            return joined(self.handle.entry, DATA)
-        return joined(self.handle.directory, self.record.path)
+        return joined(self.handle.directory, self.record.path) if self.record.path else joined(self.handle.entry, DATA)
+
+    @property
+    def is_in_snapshot(self) -> bool:
+        """True for a snapshot, and for the read-only claims that mount it."""
+        return in_snapshot(self.record.path)
+
+    @property
+    def origin(self) -> Handle | None:
+        """The snapshot that this claim mounts."""
+        return Handle.parse(self.record.source, HandleKind.SNAPSHOT) if self.is_in_snapshot else None
 
 
 async def read(tree: Tree, handle: Handle) -> CatalogEntry | None:
@@ -66,8 +85,18 @@ async def read(tree: Tree, handle: Handle) -> CatalogEntry | None:
         raise CsiError(StatusCode.FAILED_PRECONDITION, f"the record of {handle} is damaged; remove {handle.entry}") from None
 
 
+async def snapshot_of(tree: Tree, entry: CatalogEntry) -> pb.SnapshotInfo | None:
+    """The snapshot that has the entry's data, if any."""
+    directory, _, name = entry.path.rpartition(f"/{SNAPSHOTS}/")
+    return await tree.snapshot(directory, name) if entry.is_in_snapshot else None
+
+
 async def data_of(tree: Tree, entry: CatalogEntry) -> int:
     """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
+    if entry.is_in_snapshot:
+        is_begun = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, MADE)
+        found = None if is_begun else await snapshot_of(tree, entry)
+        return found.root if found else 0
     ino = await tree.find(entry.path)
     if not ino or entry.handle.kind is HandleKind.SNAPSHOT:
         return ino
@@ -75,10 +104,16 @@ async def data_of(tree: Tree, entry: CatalogEntry) -> int:
     return ino if is_own else 0
 
 
+async def size_of(tree: Tree, entry: CatalogEntry, ino: int) -> int:
+    """The bytes of the entry's data, which has this inode."""
+    found = await snapshot_of(tree, entry)
+    return found.size if found else (await tree.account(ino)).bytes_used
+
+
 async def existing(tree: Tree | None, handle: Handle) -> tuple[CatalogEntry, int]:
     """An entry and the inode of its data. Raises CsiError (NOT_FOUND)."""
     entry = tree and await read(tree, handle)
-    ino = await data_of(tree, entry) if tree and entry else 0
+    ino = await data_of(tree, entry) if tree and entry and not await tree.xattr(entry.ino, DELETED) else 0
     if not entry or not ino:
         raise not_found(str(handle), handle.kind)
     return entry, ino
@@ -105,14 +140,41 @@ async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[C
         raise
 
 
+async def add_reader(tree: Tree, claim: CatalogEntry, snapshot: Handle) -> None:
+    """Keep the snapshot until the claim is erased. Raises CsiError (NOT_FOUND)."""
+    entry, _ = await existing(tree, snapshot)
+    await tree.directory(entry.ino, _READER + claim.handle.name, 0o700)
+    await existing(tree, snapshot)
+    await tree.set_xattr(claim.ino, MADE, b"0")
+
+
 async def erase(tree: Tree, handle: Handle) -> None:
-    """Remove an entry and its data, in whatever state they are."""
-    entry = await read(tree, handle)
-    skip_trash = entry is None or entry.record.skip_trash
-    if entry is not None and handle.kind is HandleKind.VOLUME and (data := await data_of(tree, entry)):
-        await tree.remove(entry.path, data, skip_trash=skip_trash)
-    if ino := await tree.find(handle.entry):
-        await tree.remove(handle.entry, ino, skip_trash=skip_trash)
+    """Remove an entry and its data, in whatever state they are. A snapshot stays until its last reader is erased."""
+    if (entry := await read(tree, handle)) is None:
+        await _remove(tree, handle.entry)
+        return
+    if entry.origin is not None:
+        await _remove_reader(tree, entry.origin, handle)
+    elif entry.is_in_snapshot:
+        await tree.set_xattr(entry.ino, DELETED, b"1", *GONE)  # another controller may be faster
+        if await tree.first_names(entry.ino):
+            return
+        if found := await snapshot_of(tree, entry):
+            await tree.delete_snapshot(found.number)
+    elif handle.kind is HandleKind.VOLUME and (data := await data_of(tree, entry)):
+        await tree.remove(entry.path, data, skip_trash=entry.record.skip_trash)
+    await _remove(tree, handle.entry, skip_trash=entry.record.skip_trash)
+
+
+async def _remove_reader(tree: Tree, snapshot: Handle, claim: Handle) -> None:
+    await _remove(tree, joined(snapshot.entry, _READER + claim.name))
+    if (entry := await read(tree, snapshot)) and await tree.xattr(entry.ino, DELETED):
+        await erase(tree, snapshot)
+
+
+async def _remove(tree: Tree, path: str, *, skip_trash: bool = True) -> None:
+    if ino := await tree.find(path):
+        await tree.remove(path, ino, skip_trash=skip_trash)
 
 
 async def parents(tree: Tree, path: str) -> int:
@@ -141,9 +203,10 @@ async def _create(tree: Tree, handle: Handle, record: Record) -> CatalogEntry:
 
 async def _undo(tree: Tree, handle: Handle, record: Record) -> None:
     entry = await read(tree, handle)
-    is_unfinished = entry is None or (entry.record == record and not await data_of(tree, entry))
-    if is_unfinished and (ino := await tree.find(handle.entry)):
-        await tree.remove(handle.entry, ino, skip_trash=True)
+    if entry is None or (entry.record == record and not await data_of(tree, entry)):
+        if entry is not None and entry.origin is not None:
+            await _remove_reader(tree, entry.origin, handle)
+        await _remove(tree, handle.entry)
 
 
 def _taken(handle: Handle) -> CsiError:

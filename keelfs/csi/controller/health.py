@@ -20,6 +20,7 @@ from keelfs.csi import secret
 from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, SECRET, Api, Json, timestamp
 from keelfs.csi.controller.tree import admin_of
 from keelfs.csi.names import DRIVER, PROBLEM
+from keelfs.csi.parameters import in_snapshot
 from keelfs.protos import admin_pb2
 
 _MESSAGE_MAX: Final = 1024
@@ -83,14 +84,14 @@ def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
 
 
 async def _paths(api: Api) -> dict[_Source, dict[str, str]]:
-    """The path of each provisioned PersistentVolume, by its name."""
+    """The path of each provisioned PersistentVolume that has a quota, by its name."""
     found: dict[_Source, dict[str, str]] = defaultdict(dict)
     async for page in api.pages(PERSISTENT_VOLUME):
         for volume in page.items:
             notes, csi = volume["metadata"].get("annotations", {}), volume["spec"].get("csi", {})
             place = csi.get("volumeAttributes", {})
             source = _Source(notes.get(f"{_SECRET}name", ""), notes.get(f"{_SECRET}namespace", ""), place.get("volume", ""))
-            if csi.get("driver") == DRIVER and all(source) and place.get("path"):
+            if csi.get("driver") == DRIVER and all(source) and place.get("path") and not in_snapshot(place["path"]):
                 found[source][volume["metadata"]["name"]] = f"/{place['path']}"
     return found
 

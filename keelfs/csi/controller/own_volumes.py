@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from keelfs.protos import admin_pb2
 
 
-async def create(secret: Secret, wanted: volumes.VolumeRequest) -> int:
-    """Returns the quota in bytes. Raises ClientError."""
+async def create(secret: Secret, wanted: volumes.VolumeRequest) -> volumes.Created:
+    """Raises ClientError."""
     handle = wanted.handle
     if not await _is_own(secret, handle):
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {handle.volume} exists, and was not created for this claim")

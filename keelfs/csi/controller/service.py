@@ -18,7 +18,7 @@ from keelfs.csi.controller.shares import Shares
 from keelfs.csi.controller.tree import opened
 from keelfs.csi.parameters import ClassParameters, Strings
 from keelfs.csi.secret import Secret
-from keelfs.csi.serving import CsiError, OneAtATime, require, unsupported
+from keelfs.csi.serving import READ_ONLY_MODES, CsiError, OneAtATime, require, unsupported
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 
@@ -61,8 +61,8 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         made = csi.Volume(volume_id=str(handle), accessible_topology=_topology(given, request.accessibility_requirements))
         create = own_volumes.create if given.store else volumes.create
         namespace = request.parameters.get(names.CLAIM_NAMESPACE, "")
-        made.capacity_bytes = await self._run(handle, secret, lambda: create(secret, wanted), namespace)
-        made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, wanted.path))
+        path, made.capacity_bytes = await self._run(handle, secret, lambda: create(secret, wanted), namespace)
+        made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, path))
         others = {key: request.parameters.get(key) for key in (names.CLAIM_NAME, names.CLAIM_NAMESPACE)}
         made.volume_context.update({key: value for key, value in (others | {"directory": handle.directory}).items() if value})
         if wanted.source is not None:
@@ -135,7 +135,8 @@ def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
     path = volumes.path_for(handle, given, request.parameters)
     parts = [request.parameters.get(key, "")[:253] for key in (names.CLAIM_NAMESPACE, names.CLAIM_NAME)]
     claim = "/".join(parts) if all(parts) else ""
-    return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source, claim)
+    read_only = all(one.access_mode.mode in READ_ONLY_MODES for one in request.volume_capabilities)
+    return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source, claim, read_only)
 
 
 def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:

@@ -1,13 +1,18 @@
-"""Snapshots: clones of a claim's directory, in the catalog, where no pod can reach them."""
+"""VolumeSnapshots: snapshots of a claim's directory. Each has a hold, so that only the controller deletes it."""
 
 from __future__ import annotations
 
 import posixpath
 from typing import TYPE_CHECKING
 
+from grpc import StatusCode
+
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.catalog import DATA, Record
+from keelfs.csi.controller.catalog import CatalogEntry, Record
+from keelfs.csi.controller.handles import joined
 from keelfs.csi.controller.tree import Tree, opened
+from keelfs.csi.parameters import SNAPSHOTS
+from keelfs.csi.serving import CsiError
 from keelfs.protos import csi_pb2 as csi
 
 if TYPE_CHECKING:
@@ -22,13 +27,16 @@ async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
         if tree is None:
             raise catalog.not_found(str(source), source.kind)
         begun = await catalog.read(tree, handle)  # a finished snapshot no longer needs its source
-        model = begun or (await catalog.existing(tree, source))[0]
-        async with catalog.entered(
-            tree, handle, Record(name=name, source=str(source), skip_trash=model.record.skip_trash)
-        ) as entry:
-            if await tree.child(entry.ino, DATA) is None:
-                _, original = await catalog.existing(tree, source)
-                await tree.clone(original, entry.ino, DATA)
+        if begun is not None and await tree.xattr(begun.ino, catalog.DELETED):
+            raise CsiError(StatusCode.ALREADY_EXISTS, f"{handle} was deleted, but claims still use it; use another name")
+        if begun is not None and not begun.is_in_snapshot and not await catalog.data_of(tree, begun):
+            await catalog.erase(tree, handle)  # version 0.2 has not finished its clone
+            begun = None
+        path = begun.record.path if begun else await _path(tree, source, handle)
+        record = Record(name=name, source=str(source), path=path, skip_trash=begun is None or begun.record.skip_trash)
+        async with catalog.entered(tree, handle, record) as entry:
+            if entry.is_in_snapshot:
+                await tree.hold_snapshot(await _taken(tree, entry, source))
             return await _described(tree, handle)
 
 
@@ -40,10 +48,38 @@ async def get(secret: Secret, handle: Handle) -> csi.Snapshot:
         return await _described(tree, handle)
 
 
+async def _path(tree: Tree, source: Handle, handle: Handle) -> str:
+    claim, _ = await catalog.existing(tree, source)
+    if claim.origin is not None:
+        why = f"the claim mounts the snapshot {claim.origin}, and never changes; use that snapshot, or clone the claim"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+    return joined(claim.record.path, SNAPSHOTS, handle.name)
+
+
+async def _taken(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
+    """Create the entry's snapshot unless it exists; returns its number."""
+    if found := await catalog.snapshot_of(tree, entry):
+        return found.number
+    claim, ino = await catalog.existing(tree, source)
+    try:
+        await tree.create_snapshot(claim.path, ino, entry.handle.name)
+    except CsiError as error:
+        if error.code is not StatusCode.PERMISSION_DENIED:
+            raise
+        raise CsiError(error.code, f"{error}. After an upgrade from 0.2, run `keelfs cluster finalize` first") from error
+    if found := await catalog.snapshot_of(tree, entry):
+        return found.number
+    await catalog.existing(tree, source)
+    raise CsiError(StatusCode.FAILED_PRECONDITION, f"the claim has a file or directory named {SNAPSHOTS} at its top; rename it")
+
+
 async def _described(tree: Tree, handle: Handle) -> csi.Snapshot:
     entry, ino = await catalog.existing(tree, handle)
-    size = (await tree.account(ino)).bytes_used
-    told = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, size_bytes=size, ready_to_use=True)
-    if found := await tree.child(await tree.find(posixpath.dirname(handle.entry)), handle.name):
-        told.creation_time.FromSeconds(found.mtime_s)  # the clone was the last change of the entry
+    told = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, ready_to_use=True)
+    if found := await catalog.snapshot_of(tree, entry):
+        told.size_bytes = found.size
+        told.creation_time.FromNanoseconds(found.created_ns)
+    elif directory := await tree.child(await tree.find(posixpath.dirname(handle.entry)), handle.name):
+        told.size_bytes = (await tree.account(ino)).bytes_used
+        told.creation_time.FromSeconds(directory.mtime_s)  # the clone of version 0.2 was the last change of the entry
     return told

@@ -11,7 +11,7 @@ import errno
 import os
 import socket
 import stat
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from grpc import StatusCode
 
@@ -22,6 +22,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
+from keelfs.client.snapshots import Snapshots
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
 from keelfs.csi.serving import CsiError
@@ -29,17 +30,23 @@ from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Iterator
 
     from keelfs.client.attr import AttrFields
     from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.csi.secret import Secret
 
+T = TypeVar("T")
+
+_HOLD: Final = "kubernetes"
 _STEP_S: Final = 30.0
 _CLONE_S: Final = 3700.0  # the service gives up after an hour
 _ROOT: Final = pb.Cred()
-_GONE: Final = (errno.ENOENT, errno.ESTALE)
-_FULL: Final = (StatusCode.RESOURCE_EXHAUSTED, "free some space, or raise the limit of the volume or of the class's directory")
+GONE: Final = (errno.ENOENT, errno.ESTALE)
+_FULL: Final = (
+    StatusCode.RESOURCE_EXHAUSTED,
+    "free some space, or raise the limit of the claim, the class's directory or the volume",
+)
 _DENIED: Final = (StatusCode.PERMISSION_DENIED, "check the grant of the Secret's certificate")
 _REFUSALS: Final = {
     errno.EDQUOT: _FULL,
@@ -47,6 +54,8 @@ _REFUSALS: Final = {
     errno.EACCES: _DENIED,
     errno.EPERM: _DENIED,
     errno.EROFS: (StatusCode.FAILED_PRECONDITION, "see `keelfs status`"),
+    errno.ENOSYS: (StatusCode.FAILED_PRECONDITION, "snapshots work after the upgrade and `keelfs cluster finalize`"),
+    errno.EBUSY: (StatusCode.FAILED_PRECONDITION, "see `keelfs snapshot list` and `keelfs status`"),
 }
 
 
@@ -70,7 +79,7 @@ class Tree:
 
     async def child(self, parent: int, name: str) -> AttrFields | None:
         """Whatever has this name, if anything."""
-        found = await self._ask(pb.Request(lookup=pb.Lookup(parent=parent, name=name.encode(), cred=_ROOT)), *_GONE)
+        found = await self._ask(pb.Request(lookup=pb.Lookup(parent=parent, name=name.encode(), cred=_ROOT)), *GONE)
         return found and Attr(found.attr).fields
 
     async def find(self, path: str) -> int:
@@ -85,7 +94,7 @@ class Tree:
 
     async def first_names(self, ino: int) -> set[bytes]:
         """Enough of a listing to tell whether a directory is almost empty."""
-        page = await self._ask(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)))
+        page = await self._ask(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)), *GONE)
         return {entry.name for entry in page.entries} if page else set()
 
     async def directory(self, parent: int, name: str, mode: int) -> int:
@@ -102,13 +111,13 @@ class Tree:
     async def clone(self, source: int, parent: int, name: str) -> None:
         """Does nothing if the name exists, or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
-        await self._change(request, errno.EEXIST, *_GONE, limit_s=_CLONE_S)
+        await self._change(request, errno.EEXIST, *GONE, limit_s=_CLONE_S)
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
         """Does nothing if the new name exists, or the old one is gone."""
         names = {"name": name.encode(), "name2": new_name.encode()}
         request = pb.Request(rename=pb.Rename(parent=parent, parent2=to, flags=RENAME_NOREPLACE, cred=_ROOT, **names))
-        await self._change(request, errno.EEXIST, *_GONE)
+        await self._change(request, errno.EEXIST, *GONE)
 
     async def set_owner(self, ino: int, uid: int, gid: int, mode: int) -> None:
         valid = SetAttrValid.UID | SetAttrValid.GID | SetAttrValid.MODE
@@ -116,13 +125,13 @@ class Tree:
 
     async def xattr(self, ino: int, name: bytes) -> bytes:
         """An extended attribute; empty if it is missing."""
-        found = await self._ask(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=_ROOT)), errno.ENODATA, *_GONE)
+        found = await self._ask(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=_ROOT)), errno.ENODATA, *GONE)
         return found.data if found else b""
 
-    async def set_xattr(self, ino: int, name: bytes, value: bytes, *, once: bool = False) -> None:
-        """`once`: an existing value stays."""
+    async def set_xattr(self, ino: int, name: bytes, value: bytes, *expected: int, once: bool = False) -> None:
+        """`once`: an existing value stays. `expected`: errnos to ignore."""
         change = pb.SetXattr(ino=ino, name=name, value=value, flags=XATTR_CREATE if once else 0, cred=_ROOT)
-        await self._change(pb.Request(setxattr=change), errno.EEXIST)
+        await self._change(pb.Request(setxattr=change), errno.EEXIST, *expected)
 
     async def account(self, ino: int) -> admin_pb2.Quota:
         return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaRequest(volume=self.volume, number=ino))
@@ -138,8 +147,27 @@ class Tree:
         try:
             await asyncio.to_thread(self._admin.remove_tree, self.volume, path.encode(), skip_trash=skip, ino=ino, as_root=True)
         except ClientError as error:
-            if error.errno not in _GONE:
+            if error.errno not in GONE:
                 raise
+
+    async def snapshot(self, path: str, name: str) -> pb.SnapshotInfo | None:
+        """Of the directory that has this path, or had it."""
+        snapshots = Snapshots(self._session, _ROOT, f"/{path}".encode(), await self.find(path))
+        return await self._answer(snapshots.find(name.encode()), GONE, _STEP_S)
+
+    async def create_snapshot(self, path: str, ino: int, name: str) -> None:
+        """Does nothing if the name exists, or the directory is gone or has a real entry `.snapshots`."""
+        create = pb.CreateSnapshot(ino=ino, name=name.encode(), path=f"/{path}".encode(), cred=_ROOT)
+        await self._change(pb.Request(create_snapshot=create), errno.EEXIST, *GONE)
+
+    async def hold_snapshot(self, number: int) -> None:
+        await self._change(pb.Request(hold_snapshot=pb.HoldSnapshot(number=number, hold=_HOLD, cred=_ROOT)))
+
+    async def delete_snapshot(self, number: int) -> None:
+        """Releases only the controller's own hold. A missing snapshot is no error."""
+        release = pb.HoldSnapshot(number=number, hold=_HOLD, release=True, cred=_ROOT)
+        await self._change(pb.Request(hold_snapshot=release), *GONE)
+        await self._change(pb.Request(delete_snapshot=pb.DeleteSnapshot(number=number, cred=_ROOT)), *GONE)
 
     async def _change(self, request: pb.Request, *expected: int, limit_s: float = _STEP_S) -> None:
         await self._answer(self._session.change(request), expected, limit_s)
@@ -147,9 +175,7 @@ class Tree:
     async def _ask(self, request: pb.Request, *expected: int) -> pb.Response | None:
         return await self._answer(self._session.read(request), expected, _STEP_S)
 
-    async def _answer(
-        self, coming: asyncio.Future[pb.Response], expected: tuple[int, ...], limit_s: float
-    ) -> pb.Response | None:
+    async def _answer(self, coming: Awaitable[T], expected: tuple[int, ...], limit_s: float) -> T | None:
         """None after an expected errno."""
         try:
             async with asyncio.timeout(limit_s):

@@ -2,6 +2,8 @@
 
 A directory is prepared in its entry of the catalog, and then moves to its path by one rename that replaces nothing. So it
 appears with its owner, data and quota, and it never takes the place of another directory. Each step can be repeated.
+
+A read-only claim from a snapshot of its own class's directory gets no directory and no quota: its path is the snapshot.
 """
 
 from __future__ import annotations
@@ -9,8 +11,8 @@ from __future__ import annotations
 import hashlib
 import posixpath
 import re
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, NamedTuple
 
 from grpc import StatusCode
 
@@ -20,7 +22,7 @@ from keelfs.core.model import implied_inodes
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
 from keelfs.csi.controller.catalog import DATA, MADE, CatalogEntry, Record
-from keelfs.csi.controller.handles import joined
+from keelfs.csi.controller.handles import HandleKind, joined
 from keelfs.csi.controller.tree import Tree, opened
 from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
 from keelfs.csi.serving import CsiError
@@ -61,6 +63,7 @@ class VolumeRequest:
     capacity: Capacity
     source: Handle | None
     claim: str  # NAMESPACE/NAME; "" if the provisioner does not tell
+    read_only: bool  # in all its access modes
 
     @property
     def record(self) -> Record:
@@ -68,6 +71,11 @@ class VolumeRequest:
         terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes)).encode()).hexdigest()[:16]
         source = str(self.source or "")
         return Record(name=self.name, source=source, path=self.path, terms=terms, skip_trash=given.reclaim == "remove")
+
+
+class Created(NamedTuple):
+    path: str  # below the directory of the class
+    capacity: int  # in bytes
 
 
 def path_for(handle: Handle, parameters: ClassParameters, metadata: Mapping[str, str]) -> str:
@@ -87,8 +95,8 @@ def path_for(handle: Handle, parameters: ClassParameters, metadata: Mapping[str,
     return DATA if parameters.store else path
 
 
-async def create(secret: Secret, wanted: VolumeRequest) -> int:
-    """Returns the quota in bytes. Raises ClientError."""
+async def create(secret: Secret, wanted: VolumeRequest) -> Created:
+    """Raises ClientError."""
     handle = wanted.handle
     top = posixpath.commonpath([handle.directory, (wanted.source or handle).directory])
     async with opened(secret, handle.volume, top) as tree:
@@ -112,8 +120,10 @@ async def create(secret: Secret, wanted: VolumeRequest) -> int:
 async def expand(secret: Secret, handle: Handle, capacity: Capacity) -> int:
     """Never lowers the quota; returns it. A default limit of inodes grows with it. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
-        _, ino = await catalog.existing(tree, handle)
+        entry, ino = await catalog.existing(tree, handle)
         assert tree is not None
+        if entry.is_in_snapshot:
+            return capacity.quota
         limits = (await tree.account(ino)).limits
         quota = limits.bytes
         if capacity.most and quota > capacity.most:
@@ -131,10 +141,15 @@ async def delete(secret: Secret, handle: Handle) -> None:
             await catalog.erase(tree, handle)
 
 
-async def _create(tree: Tree, wanted: VolumeRequest) -> int:
+async def _create(tree: Tree, wanted: VolumeRequest) -> Created:
     if wanted.parameters.reclaim == "remove" and tree.terms.confined:
         why = "reclaim: remove bypasses the trash, which needs a grant for the whole volume; use reclaim: trash"
         raise CsiError(StatusCode.PERMISSION_DENIED, why)
+    if snapshot := await _snapshot_to_mount(tree, wanted):
+        async with catalog.entered(tree, wanted.handle, replace(wanted, path=snapshot.record.path).record) as entry:
+            if not await catalog.data_of(tree, entry):
+                await catalog.add_reader(tree, entry, snapshot.handle)
+        return Created(snapshot.record.path, wanted.capacity.quota)
     async with catalog.entered(tree, wanted.handle, wanted.record) as entry:
         try:
             if not (ino := await catalog.data_of(tree, entry)):
@@ -148,7 +163,16 @@ async def _create(tree: Tree, wanted: VolumeRequest) -> int:
     quota = (await tree.account(ino)).limits.bytes
     if not wanted.capacity.allows(quota):
         raise CsiError(StatusCode.ALREADY_EXISTS, f"{wanted.handle} exists with a capacity of {quota} bytes; use another name")
-    return quota
+    return Created(wanted.path, quota)
+
+
+async def _snapshot_to_mount(tree: Tree, wanted: VolumeRequest) -> CatalogEntry | None:
+    """A class with another directory gets a clone: its mounts may have no grant for the snapshot."""
+    source = wanted.source
+    if not (wanted.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == wanted.handle.directory):
+        return None
+    entry = await catalog.read(tree, source)
+    return entry if entry and entry.is_in_snapshot else None
 
 
 async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> None:
@@ -162,7 +186,7 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> No
         await tree.set_owner(ino, given.uid, given.gid, int(given.mode, 8))
     else:
         ino = staged.ino if staged else await _copy(tree, wanted.source, entry, wanted.capacity)
-        await _require_room(tree, ino, wanted.capacity)  # the source may have grown meanwhile
+        _require_room((await tree.account(ino)).bytes_used, wanted.capacity)  # the source may have grown meanwhile
     await tree.set_xattr(ino, MARK, entry.handle.name.encode())
     await tree.set_xattr(ino, CLAIM_NAME, wanted.claim.encode())  # even if empty: a clone has that of its source
     await tree.limit(ino, wanted.capacity.quota, given.inodes or implied_inodes(wanted.capacity.quota))
@@ -170,16 +194,15 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> No
 
 
 async def _copy(tree: Tree, source: Handle, entry: CatalogEntry, capacity: Capacity) -> int:
-    _, original = await catalog.existing(tree, source)
-    await _require_room(tree, original, capacity)
+    found, original = await catalog.existing(tree, source)
+    _require_room(await catalog.size_of(tree, found, original), capacity)
     await tree.clone(original, entry.ino, DATA)
     if (made := await tree.child(entry.ino, DATA)) is None:
         raise catalog.not_found(str(source), source.kind)
     return made.ino
 
 
-async def _require_room(tree: Tree, ino: int, capacity: Capacity) -> None:
-    used = (await tree.account(ino)).bytes_used
+def _require_room(used: int, capacity: Capacity) -> None:
     if capacity.quota and used > capacity.quota:
         raise CsiError(StatusCode.OUT_OF_RANGE, f"the source holds {used} bytes; request at least that much")
 

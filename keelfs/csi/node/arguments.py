@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from grpc import StatusCode
 
 from keelfs.csi.node.record import Record, Staged, digest
-from keelfs.csi.parameters import VolumeAttributes
+from keelfs.csi.parameters import VolumeAttributes, in_snapshot
 from keelfs.csi.serving import READ_ONLY_MODES, CsiError, unsupported
 
 if TYPE_CHECKING:
@@ -55,6 +55,8 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[Record, Stage
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the volume ID is longer than {_VOLUME_ID_MAX} characters")
     mode, attributes = access_mode(request.volume_capability), VolumeAttributes.parse(request.volume_context)
     sharing = host.settings.for_mount(attributes.mount_attributes()).mount_sharing
+    if in_snapshot(attributes.path):  # only a mount of the snapshot itself finds it after its directory was removed
+        sharing = "claim"
     settings = {**attributes.mount_attributes(), "mountSharing": sharing}
     options = host.settings.options(request.volume_capability.mount.mount_flags).words
     options += ("ro",) if mode in READ_ONLY_MODES else ()

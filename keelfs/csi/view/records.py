@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import abridged
 from keelfs.csi.names import DRIVER, MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME, PROBLEM
+from keelfs.csi.parameters import in_snapshot
 from keelfs.csi.sidecar import layout
 
 if TYPE_CHECKING:
@@ -181,7 +182,8 @@ class Volume(NamedTuple):
             return None
         given = source.get("volumeAttributes") or {}
         place = given.get("volume", ""), given.get("path", "").strip("/")
-        return cls(found["metadata"]["name"], source["volumeHandle"], *place, given.get("mountSharing", "claim"))
+        sharing = "claim" if in_snapshot(place[1]) else given.get("mountSharing", "claim")
+        return cls(found["metadata"]["name"], source["volumeHandle"], *place, sharing)
 
     @property
     def mark(self) -> str:

@@ -220,7 +220,8 @@ RULES: Final = (
         "grant",
         "down",
         "KeelFS refuses the grant",
-        "Give the Secret's certificate a grant for the directory with `keelfs grant add`. Provisioning also needs `--quotas`.",
+        "Give the Secret's certificate a grant for the directory with `keelfs grant add`. Provisioning also needs `--quotas`, "
+        "and snapshots need `--snapshots`.",
         _says(r"has no grant|the grant of|has only the role|\B--quotas"),
     ),
     Rule(

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
+from keelfs.csi.parameters import in_snapshot
 from keelfs.csi.view.rules import RULES, Case, Problem, diagnose
 
 if TYPE_CHECKING:
@@ -68,7 +69,9 @@ class Row(Generic[T]):
 
 
 def _places(volume: Volume) -> list[tuple[str, str]]:
-    """Its directory and those above it."""
+    """The directories whose limits apply to it: its own, and those above."""
+    if in_snapshot(volume.path):
+        return []
     names = volume.path.split("/")
     return [(volume.volume, "/".join(names[:depth])) for depth in range(len(names), -1, -1)]
 
