@@ -6,25 +6,21 @@ Each has the name of its backup. The server never reads a store, so the process 
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
-from itertools import islice
-from typing import Final
 
+from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import keys
 from keelfs.core.cluster import formats, mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
+from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import backup_state
-
-_PAGE: Final = 200
 
 
 def are_possible(txn: ReadTxn) -> bool:
@@ -42,10 +38,7 @@ def exist(txn: ReadTxn, volume: Volume) -> bool:
 
 async def create(leader_state: LeaderState, volume: Volume, backup: str, by: str) -> None:
     """The snapshot has everything that mounts had answered under leases. Raises AdminError."""
-    leases = leader_state.leases
-    while wanted := leases.grace(volume.id):
-        await leases.answered(wanted)
-    await leases.reported(volume.id)
+    await leader_state.leases.settled(volume.id)
     op = ops.CreateSnapshot(volume.root, backup_state.snapshot_name(backup), ops.ROOT, b"/", Scope.BACKUP)
     _require(await leader_state.writes.call(op, by=by), errno.EEXIST, "created")
 
@@ -61,12 +54,9 @@ async def delete(txn: ReadTxn, leader_state: LeaderState, volume: Volume, backup
 async def ages_s(txn: ReadTxn, volume: Volume, steady_ns: int) -> dict[str, float]:
     """The age of each snapshot, by the name of its backup."""
     found: dict[str, float] = {}
-    last = keys.U64_MAX - 1
-    while page := list(islice(catalog.numbers(txn, volume.id, volume.root, Scope.BACKUP, last), _PAGE)):
-        for one in [catalog.known(txn, volume.id, number) for number in page]:
+    async for number in paced(catalog.numbers(Paged(txn), volume.id, volume.root, Scope.BACKUP)):
+        if (one := catalog.by_number(txn, volume.id, number)) is not None:
             found[one.name.removeprefix(backup_state.snapshot_name("")).decode()] = (steady_ns - one.steady_ns) / 1e9
-        last = page[-1] - 1
-        await asyncio.sleep(0)
     return found
 
 

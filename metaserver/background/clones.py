@@ -1,17 +1,16 @@
 """Makes clones: the leader's work between a client's Clone and its answer.
 
-A clone is a copy of the state at one index. The leader takes a view of the store, walks through the source in a worker thread,
-and logs steps that build the copy in a hidden place. The client's own operation comes last and moves the copy into place. So
-the log grows in small steps, in proportion to the number of entries, and the copy appears completely or not at all.
+A clone is a copy of a snapshot. The leader creates one unless the source is in one, walks through it, and logs steps that build
+the copy in a hidden place. The client's own operation comes last and moves the copy into place. So the log grows in small
+steps, in proportion to the number of entries, and the copy appears completely or not at all.
 
 Rules
- - The source may change meanwhile and release slices that the copy needs. From the moment of the view until the clone ends,
-   slices that are queued for deletion are not handed out (delete_leases.py).
+ - The snapshot keeps the slices that the copy needs, but may be deleted. A step is read and submitted without a pause, while
+   the snapshot exists. So the log has it before any FinishDeletes of its slices. It counts if the snapshot still exists then.
  - When a clone fails, its partial copy is removed like a removed tree (sweeper.py). A new leader does this before it makes
    clones, so two clones never share a key.
  - A Clone that is sent again, with the same seq, joins the one in progress or gets its result.
- - `CLONES_MAX` run at a time; others wait. A clone fails when its view lives for too long, because a view keeps the store's
-   file growing.
+ - `CLONES_MAX` run at a time; others wait.
 """
 
 from __future__ import annotations
@@ -19,26 +18,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine
 from keelfs.core.entry import ClonePiece, Item, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.usage import Cost
+from keelfs.core.model import Inode
+from keelfs.core.paging import Paged
+from keelfs.core.snapshots.namespace import WithSnapshots, split
+from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import clone_admission, clone_walk
-from keelfs.core.tree.clone_admission import Admitted
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.replica.writes import Done, Writes
-from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.session.sessions import LiveSession
-from keelfs.metaserver.store.errors import StoreClosed, StoreError
-from keelfs.metaserver.store.pacing import rest
-from keelfs.metaserver.store.view import View
 from keelfs.raft.answers import settle
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 
@@ -48,11 +49,8 @@ CLONES_MAX: Final = 4
 #: Limits of one step, which blocks other operations for a few milliseconds.
 STEP_PIECES: Final = 32
 STEP_BYTES: Final = 256 << 10
-#: A step holds whole chunks, so it can be larger. It must fit into a log record, also with what mirrors add.
-STEP_BYTES_MAX: Final = 12 << 20
-VIEW_LIFE_S: Final = 3600.0
-#: Pieces that the walk produces between two pauses, which let the event loop run.
-_STRETCH: Final = 8
+#: A file may leave its directory just before that gets its snapshot.
+_ATTEMPTS: Final = 3
 RETRY_S: Final = 1.0
 
 _Key = tuple[int, int]
@@ -63,6 +61,22 @@ class Progress(NamedTuple):
 
     done: int
     total: int
+
+
+class _Source(NamedTuple):
+    """An inode in a snapshot. `ino`: its number in the live state."""
+
+    view: SnapshotView
+    ino: int
+
+    def top(self) -> Inode:
+        """ESTALE once the snapshot is deleted. Call it after each pause, before a walk goes on."""
+        if not self.view.exists() or (inode := self.view.inode(self.ino)) is None:
+            raise FsError(errno.ESTALE, "the snapshot of the source was deleted during the clone")
+        return inode
+
+    def pieces(self, cred: ops.Cred) -> Iterator[ClonePiece]:
+        return clone_walk.pieces(Paged(self.view), self.top(), cred)
 
 
 class _Clone:
@@ -90,27 +104,15 @@ class _Clone:
 
 
 class Clones:
-    """All clones of one leadership. `view` takes a view of `txn` in its current state."""
+    """All clones of one leadership."""
 
     def __init__(
-        self,
-        txn: ReadTxn,
-        view: Callable[[], View],
-        writes: Writes,
-        deletes: Deletes,
-        on_fatal: Callable[[BaseException], None],
-        *,
-        view_life_s: float = VIEW_LIFE_S,
-        work: Callable[..., Awaitable[Any]] = asyncio.to_thread,
+        self, txn: ReadTxn, writes: Writes, snapshots: TaskSnapshots, on_fatal: Callable[[BaseException], None]
     ) -> None:
-        """`work(function, *arguments)` runs slow functions."""
         self._txn = txn
-        self._view = view
         self._writes = writes
-        self._deletes = deletes
+        self._snapshots = snapshots
         self._on_fatal = on_fatal
-        self._view_life_s = view_life_s
-        self._work = work
         self._under_way: dict[_Key, _Clone] = {}
         self._turns = asyncio.Semaphore(CLONES_MAX)
         self._cleared = asyncio.Event()
@@ -181,77 +183,64 @@ class Clones:
                 clone.answer(kept)
                 return
             try:
-                op = clone.item.op
-                assert isinstance(op, ops.Clone)
-                # In one step of the event loop, so that admission and view see the same state, and all slices released later
-                # are kept.
-                admitted = clone_admission.admit(WithSnapshots(self._txn), clone.volume, op, self._writes.now_ns)
-                as_of_ns = machine.last_time(self._txn)
-                view = self._view()
-            except FsError as refusal:
-                clone.answer(Result(refusal.errno, refusal.detail))
-                return
-            except CorruptState as damage:
-                clone.answer(_damaged(damage))
-                return
-            except StoreError as error:
-                clone.answer(Result(errno.EAGAIN, f"the state cannot be read now: {error}"))
-                return
-            self._deletes.hold(as_of_ns)
-            end_of_life = asyncio.get_running_loop().call_later(self._view_life_s, view.close)
-            try:
-                clone.answer(await self._make(clone, op, admitted, view))
-                view.close()
+                clone.answer(await self._make(clone))
                 if self._txn.get(keys.clone(*clone.key)) is not None:
                     await self._drop(clone.key)
             except ReplicationError as error:
                 clone.answer(error)
-                view.close()
                 await self._drop(clone.key)
-            finally:
-                end_of_life.cancel()
-                view.close()
-                self._deletes.let_go(as_of_ns)
 
-    async def _make(self, clone: _Clone, op: ops.Clone, admitted: Admitted, view: View) -> Result:
+    async def _make(self, clone: _Clone) -> Result:
         """Build the copy and move it into place. Raises ReplicationError."""
-        top, cost, tight = admitted
-        source = WithSnapshots(view)
-        clone.progress = Progress(0, cost.files + cost.dirs)
+        op = clone.item.op
+        assert isinstance(op, ops.Clone)
         try:
-            if tight:
-                walk = clone_walk.pieces(source, top, op.cred)
-                size = await self._work(lambda: clone_admission.exact(_rested(walk)))
-                clone_admission.require_volume(self._txn, clone.volume, size)
-            walk = _rested(clone_walk.pieces(source, top, op.cred))
-            used = 0
-            while batch := await self._work(_next_step, walk):
-                if clone.unwanted:
-                    raise FsError(errno.ECANCELED, "the session has ended")
-                used = await self._grow(clone, used, batch, view)
-                names = sum([1 for piece in batch if piece.name or piece.inode is not None])
-                clone.progress = clone.progress._replace(done=clone.progress.done + names)
+            for _ in range(_ATTEMPTS):
+                top, tight = clone_admission.admit(WithSnapshots(self._txn), clone.volume, op, self._writes.now_ns)
+                async with self._source(top) as source:
+                    if source is not None:
+                        if tight:
+                            await self._require_room(clone, source, op.cred)
+                        await self._copy(clone, source, op.cred)
+                        return await self._place(clone)
+            return Result(errno.EAGAIN, "the source keeps moving between directories; try again")
         except FsError as refusal:
             return Result(refusal.errno, refusal.detail)
         except CorruptState as damage:
-            return _damaged(damage)
-        except StoreClosed:
-            return Result(errno.ETIMEDOUT, "the clone took too long, or the server's state was replaced; clone smaller parts")
-        return await self._place(clone)
+            return Result(errno.EIO, f"the source is damaged: {damage}; repair it with `keelfs fsck --repair`")
 
-    async def _grow(self, clone: _Clone, used: int, batch: tuple[ClonePiece, ...], view: View) -> int:
-        """Log one step, and return the copy's number of inodes after it. Inline data is sent only if the state no longer has
-        it."""
-        step = ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch)
-        result = await self._writes.call(step)
-        if result.errno == errno.ENODATA:
-            inline = await self._work(clone_walk.inline_bytes, view, batch)
-            if clone_walk.logged_bytes(batch, inline) > STEP_BYTES_MAX:
-                raise FsError(errno.EAGAIN, "a file with very much inline data has changed during the clone; try again")
-            result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch, inline))
-        if result.errno:
-            raise FsError(result.errno, result.detail)
-        return result.count
+    @contextlib.asynccontextmanager
+    async def _source(self, top: Inode) -> AsyncGenerator[_Source | None, None]:
+        """`top` in the snapshot that it belongs to, or in a new one. None if the new one came too late."""
+        shown = WithSnapshots(self._txn)
+        if not shown.may_be_live(top.ino) and (view := shown.view_of(top.ino)) is not None:
+            yield _Source(view, split(top.ino)[1])
+            return
+        directory = _directory_for(self._txn, top)
+        async with self._snapshots.of(top.volume, directory) as view:
+            then = view.inode(top.ino)
+            yield _Source(view, top.ino) if then is not None and _directory_for(view, then) == directory else None
+
+    async def _require_room(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
+        total = Cost(0)
+        async for size in paced(clone_admission.exact(source.pieces(cred))):
+            source.top()
+            total = size
+        clone_admission.require_volume(self._txn, clone.volume, total)
+
+    async def _copy(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
+        cost = clone_admission.cost_of_copy(source.view, source.top())
+        clone.progress = Progress(0, cost.files + cost.dirs)
+        walk, used = source.pieces(cred), 0
+        while batch := _next_step(walk):
+            if clone.unwanted:
+                raise FsError(errno.ECANCELED, "the session has ended")
+            result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch))
+            source.top()
+            if result.errno:
+                raise FsError(result.errno, result.detail)
+            used, names = result.count, sum([1 for piece in batch if piece.name or piece.inode is not None])
+            clone.progress = clone.progress._replace(done=clone.progress.done + names)
 
     async def _place(self, clone: _Clone) -> Result:
         landed: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
@@ -272,14 +261,9 @@ class Clones:
                 await asyncio.sleep(RETRY_S)
 
 
-def _damaged(damage: CorruptState) -> Result:
-    return Result(errno.EIO, f"the source is damaged: {damage}; repair it with `keelfs fsck --repair`")
-
-
-def _rested(walk: Iterator[ClonePiece]) -> Iterator[ClonePiece]:
-    while stretch := list(islice(walk, _STRETCH)):
-        yield from stretch
-        rest()
+def _directory_for(txn: ReadTxn, inode: Inode) -> int:
+    """A smallest directory whose snapshot contains the inode, or 0."""
+    return inode.ino if inode.is_dir else next(iter(ancestors.parents_of(txn, inode)), 0)
 
 
 def _next_step(walk: Iterator[ClonePiece]) -> tuple[ClonePiece, ...]:

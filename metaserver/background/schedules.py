@@ -96,9 +96,7 @@ class Schedules:
             await asyncio.sleep(PAUSE_S)
         if not due.create or not await self._is_in_place(volume, ino):
             return
-        while wanted := self._leases.grace(volume.id):
-            await self._leases.answered(wanted)
-        await self._leases.reported(volume.id, [ino])
+        await self._leases.settled(volume.id, [ino])
         path = await self._path(volume, ino, existing[-1].path if existing else b"")
         for period, name in due.create.items():
             if await self._is_in_place(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:

@@ -1,6 +1,6 @@
 """Works off the delete queue of volumes with presigned URLs, whose mounts cannot delete.
 
-The leader claims slices as a mount would (session/delete_leases.py), so the delete delay, mirrors, clones and quarantines hold
+The leader claims slices as a mount would (session/delete_leases.py), so the delete delay, mirrors and quarantines hold
 them back in the same way. After a failure it tries again when the claim has lapsed. A new leader starts from the queue.
 """
 

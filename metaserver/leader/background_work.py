@@ -18,6 +18,7 @@ from keelfs.metaserver.background.limit_survey import LimitSurvey
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
+from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
@@ -63,7 +64,8 @@ class BackgroundWork:
             delay_s=resources.config.delete_delay_s,
             needed_ns=followed_by.needed_ns,
         )
-        self.clones: Final = Clones(store, resources.view, writes, self.deletes, resources.on_fatal)
+        self.task_snapshots: Final = TaskSnapshots(store, writes)
+        self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
         self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
 
     def start(self, tasks: LeaderTasks) -> None:
@@ -83,6 +85,7 @@ class BackgroundWork:
         tasks.start("snapshot schedules", Schedules(store, writes, leases, self._resources.time.wall_ns).run)
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
+        tasks.start("unused snapshots", self.task_snapshots.run)
 
     def end_grace(self) -> None:
         """Allow removing inodes: all earlier sessions have reported their open files, or have ended."""

@@ -308,6 +308,12 @@ class LeaseTable:
         `volume` 0: in all volumes."""
         await self.answered([(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)])
 
+    async def settled(self, volume: int, tops: Collection[int] = ()) -> None:
+        """Like `reported`, and with the changes under the leases of an earlier leadership. A snapshot waits for this."""
+        while wanted := self.grace(volume):
+            await self.answered(wanted)
+        await self.reported(volume, tops)
+
     def _ask(self, key: Wanted, waiting: list[Callable[[], None]]) -> None:
         session, what = key
         self._recalls[key] = _Recall(self._clock(), waiting)

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import islice
-from typing import Final
+from collections.abc import Callable
 
-from keelfs.core import keys
 from keelfs.core.access.grant import components
+from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.session.turns import Share
-
-_PAGE: Final = 256
 
 
 async def find(
@@ -24,18 +20,10 @@ async def find(
     if namespace.NAME not in names[:-1]:
         return None
     at = names.index(namespace.NAME)
-    async for number in share.paced(_numbers(txn, volume)):
+    async for number in share.paced(catalog.numbers(Paged(txn), volume)):
         one = catalog.by_number(txn, volume, number)
         if one is None or one.scope is not Scope.USER or one.name != names[at + 1] or not one.path:
             continue
         if components(one.path) == names[:at] and accepts(one):
             return one, at + 2
     return None
-
-
-def _numbers(txn: ReadTxn, volume: int) -> Iterator[int]:
-    """The newest first. The state may change between two of them."""
-    last = keys.U64_MAX - 1
-    while page := list(islice(catalog.numbers(txn, volume, last=last), _PAGE)):
-        yield from page
-        last = page[-1] - 1

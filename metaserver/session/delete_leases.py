@@ -78,7 +78,6 @@ class Deletes:
         self._delay_s = delay_s
         self._points = deque([_Point(clock(), log_ns())])
         self._claims: dict[int, _Claim] = {}
-        self._held: list[int] = []  # log timestamps
         self._turn: dict[int, int] = {}  # the last session notified
         self._barren_until_s: dict[int, float] = {}  # by volume
         self._surveyed = 0  # the last slice that the current survey has seen
@@ -103,13 +102,6 @@ class Deletes:
         for slice_ in taken:
             self._claims[slice_.slice] = _Claim(session, lapses_s)
         return taken
-
-    def hold(self, since_ns: int) -> None:
-        """Hand out no slice queued at or after this log timestamp until `let_go`, because a clone of that state may need it."""
-        self._held.append(since_ns)
-
-    def let_go(self, since_ns: int) -> None:
-        self._held.remove(since_ns)
 
     @property
     def handlers(self) -> Handlers:
@@ -174,8 +166,7 @@ class Deletes:
 
     def _before_ns(self) -> int:
         """Slices that were queued up to this time are due."""
-        before_ns = min([self._settled_ns(), *[since_ns - 1 for since_ns in self._held]])
-        needed_ns = self._needed_ns()
+        before_ns, needed_ns = self._settled_ns(), self._needed_ns()
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 
     def _is_free(self, slice_: Doomed, now_s: float) -> bool:

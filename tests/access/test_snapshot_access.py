@@ -11,7 +11,6 @@ import pytest
 import pytest_asyncio
 
 from keelfs.core import entry as ops
-from keelfs.core import keys
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import NAME, list_of, number_in
@@ -20,7 +19,6 @@ from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.samples import ROOT, SECRET, Sample, mkdir, requests_about, sample
 from tests.metaserver.stream_peer import Peer, ino_of
-from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -68,7 +66,7 @@ async def test_a_snapshot_is_read_and_cloned_but_never_changed(
 ) -> None:
     live = await sample(admin, b"frozen")
     ino_of(await send(admin, pb.Link(ino=live.file, parent=admin.root, name=b"outside")))
-    then = old(number := await snap(admin, live.top), live)
+    then = old(await snap(admin, live.top), live)
     ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
     assert (await send(admin, pb.Open(ino=then.file, want_slices=True))).inline_data[0].data == SECRET
     index, asked = site.server.store.index_applied, requests_about(then, live, 1)
@@ -90,12 +88,6 @@ async def test_a_snapshot_is_read_and_cloned_but_never_changed(
     assert (await send(admin, pb.RmDir(parent=live.top, name=NAME))).errno == errno.EROFS
     assert (await send(admin, pb.Clone(ino=list_of(live.top), parent=live.dir, name=b"x", cred=ROOT))).errno == errno.EINVAL
 
-    async def after_deleting(work: Any, *arguments: Any) -> Any:
-        await delete(admin, number)
-        await until(lambda: not site.server.store.get(keys.snapshot(admin.attached.volume_id, catalog.slot_of(number))))
-        return work(*arguments)
-
-    monkeypatch.setattr(site.server.leader_state.background.clones, "_work", after_deleting)
     copy = ino_of(await admin.lookup(b"file", ino_of(await send(admin, clone))))
     assert (await send(admin, pb.ReadSlices(ino=copy, chunks=1))).inline_data[0].data == SECRET
 

@@ -1,5 +1,4 @@
-"""A clone as the leader makes it (metaserver/background/clones.py), step by step: the state as of one index, pieces, and the
-last op."""
+"""A clone step by step, as a leader of format 7 makes it: from a copy of the state, whose slices may be freed meanwhile."""
 
 from __future__ import annotations
 
@@ -10,6 +9,8 @@ from itertools import islice
 from core_world import DictTxn, World
 
 from keelfs.core import entry as e
+from keelfs.core import keys
+from keelfs.core.data import extents
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino
 from keelfs.core.tree import clone_admission, clone_walk
@@ -25,11 +26,11 @@ class StagedClone:
         self.op = e.Clone(Ino(ino), Ino(parent), name, cred)
         world.seq += 1
         self.seq = world.seq
-        top, cost, tight = clone_admission.admit(self.view, world.volume, self.op, world.now_ns)
+        top, tight = clone_admission.admit(self.view, world.volume, self.op, world.now_ns)
         if tight:
-            clone_admission.require_volume(
-                self.view, world.volume, clone_admission.exact(clone_walk.pieces(self.view, top, cred))
-            )
+            *_, size = clone_admission.exact(clone_walk.pieces(self.view, top, cred))
+            clone_admission.require_volume(self.view, world.volume, size)
+        cost = clone_admission.cost_of_copy(self.view, top)
         self.numbers = cost.files + cost.dirs
         self.used = 0
         self.pieces: Iterator[e.ClonePiece] = clone_walk.pieces(self.view, top, cred)
@@ -42,7 +43,9 @@ class StagedClone:
         op = e.GrowClone(self.world.session, self.seq, self.world.volume, self.numbers, self.used, batch)
         result = self.world.serve(op)
         if result.errno == errno.ENODATA:
-            op = e.GrowClone(op.session, op.seq, op.volume, op.numbers, op.at, batch, clone_walk.inline_bytes(self.view, batch))
+            held = [one for piece in batch for _, chunk in piece.chunks for one in extents.slices(chunk) if one.inline]
+            inline = {one.slice: self.view.data[keys.inline(one.slice)] for one in held}
+            op = e.GrowClone(op.session, op.seq, op.volume, op.numbers, op.at, batch, tuple(inline.items()))
             result = self.world.serve(op)
         self.used = result.count
         return result

@@ -17,9 +17,6 @@ from keelfs.core.entry import ROOT
 from keelfs.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
 from keelfs.core.repair.plan import plan
 from keelfs.core.repair.steps import steps
-from keelfs.core.tree import clone_walk
-from keelfs.metaserver.background.clones import _next_step
-from keelfs.raft.log.record import PAYLOAD_MAX
 
 PACK_BYTES = 1000
 
@@ -202,15 +199,6 @@ def test_an_answer_has_all_spilled_data_of_its_chunks(s: Scene) -> None:
             assert s.commit(s.a, s.inline(0, SPILL_MAX), append=True, spills=True) == 0
     found = reads.read_slices(s.world.txn, s.a, 0, 4)
     assert found.inline.keys() == {one.slice for row in found.chunks.values() for one in row}
-
-
-def test_each_step_of_a_clone_fits_into_the_log_with_its_spilled_data(s: Scene) -> None:
-    for chunk in range(PAYLOAD_MAX // SPILL_MAX):
-        s.resize(s.a, chunk * CHUNK_BYTES)
-        s.commit(s.a, s.inline(0, SPILL_MAX), append=True, spills=True)
-    walk = clone_walk.pieces(s.world.txn, reads.getattr(s.world.txn, s.a), ROOT)
-    while step := _next_step(walk):
-        assert sum(len(data) for _, data in clone_walk.inline_bytes(s.world.txn, step)) < PAYLOAD_MAX // 2
 
 
 @pytest.mark.parametrize("size", [50, 5000])

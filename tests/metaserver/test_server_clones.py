@@ -10,14 +10,18 @@ import pytest
 from instant_log import Bench, settle
 
 from keelfs.core import entry as ops
-from keelfs.core import invariants, keys, reads
+from keelfs.core import invariants, keys, paging, reads
+from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT, Cred, Item
 from keelfs.core.model import Limits
+from keelfs.core.ops import snapshot
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import number_in
 from keelfs.metaserver.background import clones as module
 from keelfs.metaserver.background.clones import Clones
-from keelfs.metaserver.session.delete_leases import Deletes
-from keelfs.raft.errors import OutcomeUnknown
-from tests.waiting import let_pass_async
+from keelfs.metaserver.background.task_snapshots import TaskSnapshots
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.raft.errors import NotLeader, OutcomeUnknown
 
 ENFORCED = Cred(0, 0, (), True)
 
@@ -25,14 +29,15 @@ ENFORCED = Cred(0, 0, (), True)
 class Clonery(Bench):
     """A volume with a directory `src` of files, each with a slice; steps are of two pieces."""
 
+    format = formats.NEWEST
+
     async def fill(self, files: int = 6) -> None:
+        self.writes = Writes(self.log, lambda: 10**12, defer_s=0, state_format=lambda: self.format)
         await self.make_volume()
         self.session = await self.open_session()
-        self.deletes = Deletes(lambda after: reads.doomed(self.store, after), self.clock, lambda: self.writes.now_ns, delay_s=0)
         self.fatal: list[BaseException] = []
-        self.allowed = asyncio.Semaphore(1000)  # pieces of work that may be done
+        self.allowed = asyncio.Semaphore(1000)  # steps after which a clone may go on
         self.clones = self.leader_state()
-        self.state.observers.add(self.deletes)
         self.root = self.volume.root
         self.top = (await self.change(self.session, ops.MkDir(self.root, b"src", 0o755, 0, ROOT))).inode.ino
         slices = (await self.change(self.session, ops.LeaseIds(ops.LEASE_SLICES, 100))).first
@@ -44,16 +49,20 @@ class Clonery(Bench):
             await self.change(self.session, ops.CommitSlices(made.inode.ino, (piece,), 0, False))
             self.files.append(made.inode.ino)
 
-    def leader_state(self, **how) -> Clones:
-        async def work(function, *arguments):
-            await self.allowed.acquire()
-            return function(*arguments)
+    def leader_state(self) -> Clones:
+        async def call(op):
+            result = await self.writes.call(op)
+            if isinstance(op, ops.GrowClone):
+                await self.allowed.acquire()
+            return result
 
-        return Clones(self.store, self.store.view, self.writes, self.deletes, self.fatal.append, work=work, **how)
+        self.snapshots = TaskSnapshots(self.store, self.writes)
+        writes = SimpleNamespace(call=call, submit=self.writes.submit, now_ns=self.writes.now_ns)
+        return Clones(self.store, writes, self.snapshots, self.fatal.append)
 
     async def half_done(self, **how) -> asyncio.Future:
         """A clone that has taken one step and waits for `allowed`."""
-        self.allowed = asyncio.Semaphore(1)
+        self.allowed = asyncio.Semaphore(0)
         answer = self.clone(**how)
         await settle(lambda: self.staged)
         return answer
@@ -78,6 +87,19 @@ class Clonery(Bench):
     def names(self, ino: int) -> list[bytes]:
         return [entry.name for entry in reads.readdir(self.store, ino, 0, 100).entries]
 
+    @property
+    def head(self) -> catalog.Head:
+        return catalog.head(self.store, self.volume.id, catalog.ANYWHERE)
+
+    async def empty_source(self) -> None:
+        for n, ino in enumerate(self.files):
+            await self.change(self.session, ops.Unlink(self.top, b"f%d" % n, ROOT))
+            await self.writes.call(ops.Reap((ino,), 10))
+
+    async def sweep(self) -> None:
+        while (await self.writes.call(ops.Sweep(self.volume.id, 100, (), 1 << 62))).count:
+            pass
+
     def is_sound(self) -> bool:
         return invariants.check(self.store) == [] and not self.fatal
 
@@ -85,6 +107,7 @@ class Clonery(Bench):
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
     monkeypatch.setattr(module, "STEP_PIECES", 2)
+    monkeypatch.setattr(paging, "_PAGE", 2)
 
 
 async def ready() -> Clonery:
@@ -97,11 +120,9 @@ async def ready() -> Clonery:
 async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
     bench = await ready()
     answer = await bench.half_done()
-    for n, ino in enumerate(bench.files):
-        await bench.change(bench.session, ops.Unlink(bench.top, b"f%d" % n, ROOT))
-        await bench.writes.call(ops.Reap((ino,), 10))
-    assert [one.slice for one in reads.doomed(bench.store)]
-    assert not bench.deletes.claim(bench.session, bench.volume.id, 10)  # the clone may need them
+    await bench.empty_source()
+    await bench.change(bench.session, ops.MkDir(bench.top, b"later", 0o755, 0, ROOT))
+    await bench.snapshots.delete_unused()
     bench.go_on()
     made = await answer
     assert (made.errno, made.count) == (0, 7)
@@ -110,19 +131,60 @@ async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
         found = reads.read_slices(bench.store, entry.dentry.ino, 0, 1)
         assert found.inode.size == 6
         assert list(found.inline.values()) in ([], [b"inline"])
+    await bench.sweep()
     assert not list(reads.doomed(bench.store))
+    assert not list(bench.store.scan(keys.SNAPSHOT))
     assert bench.is_sound()
 
 
-async def test_a_step_that_is_too_large_for_the_log_fails_its_clone(monkeypatch):
-    monkeypatch.setattr(module, "STEP_BYTES_MAX", 100)
+async def test_a_clone_from_a_snapshot_needs_no_other_and_fails_when_that_is_deleted():
     bench = await ready()
-    answer = await bench.half_done()
-    await bench.change(bench.session, ops.Unlink(bench.top, b"f5", ROOT))
-    await bench.writes.call(ops.Reap((bench.files[5],), 10))
+    number = (await bench.writes.call(ops.CreateSnapshot(bench.top, b"old", ROOT))).first
+    await bench.empty_source()
+    old = number_in(catalog.slot_of(number), bench.top)
+    assert (await bench.clone(b"whole", ino=old)).count == 7
+    answer = await bench.half_done(ino=old)
+    assert bench.head.total == 1
+    await bench.writes.call(ops.DeleteSnapshot(bench.volume.id, number, ROOT))
+    await bench.sweep()
     bench.go_on()
-    assert (await answer).errno == errno.EAGAIN
+    assert (await answer).errno == errno.ESTALE
     await settle(lambda: not bench.staged)
+    assert bench.names(bench.root) == [b"src", b"whole"]
+    assert bench.is_sound()
+
+
+async def test_a_file_that_moves_as_its_clone_begins_gets_a_snapshot_where_it_is_then():
+    bench = await ready()
+    other = (await bench.change(bench.session, ops.MkDir(bench.root, b"other", 0o755, 0, ROOT))).inode.ino
+    answer = bench.clone(ino=bench.files[0])
+    await bench.change(bench.session, ops.Rename(bench.top, b"f0", other, b"f0", 0, ROOT))
+    assert (await answer).inode.size == 6
+    assert [op.ino for op in bench.log.applied if isinstance(op, ops.CreateSnapshot)] == [bench.top, other]
+
+
+async def test_clones_use_up_neither_the_limits_nor_the_slots_of_snapshots(monkeypatch):
+    monkeypatch.setattr(snapshot, "DIRECTORY_MAX", 1)
+    monkeypatch.setattr(snapshot, "VOLUME_MAX", 1)
+    bench = await ready()
+    for name in (b"a", b"b", b"c"):
+        assert not (await bench.clone(name)).errno
+        await bench.sweep()
+    answer = await bench.half_done()
+    created = await bench.writes.call(ops.CreateSnapshot(bench.top, b"mine", ROOT))
+    assert (created.errno, catalog.slot_of(created.first)) == (0, 2)
+    assert bench.is_sound()
+    bench.go_on()
+    assert not (await answer).errno
+    assert not (await bench.clone(b"at the limit")).errno
+
+
+async def test_before_an_upgrade_is_finalized_a_clone_says_what_to_do():
+    bench = await ready()
+    bench.format = formats.OLDEST
+    refused = await bench.clone()
+    assert refused.errno == errno.ENOSYS
+    assert "keelfs cluster finalize" in refused.detail
 
 
 async def test_a_request_that_is_sent_again_joins_and_then_gets_the_first_result():
@@ -160,11 +222,16 @@ async def test_a_name_that_is_taken_meanwhile_is_not_replaced():
 async def test_a_partial_copy_of_an_earlier_leader_is_removed_before_the_next_clone():
     bench = await ready()
     answer = await bench.half_done()
+    bench.log.error = NotLeader(None)
     bench.clones.end()
     await bench.clones.stopped()
     assert not answer.done()
-    assert bench.staged
+    await settle(lambda: bench.log.failures)
+    assert bench.staged == bench.head.total == 1
+    bench.log.error = None
     bench.clones = bench.leader_state()
+    await bench.snapshots.delete_unused()
+    assert not bench.head.total
     bench.go_on()
     again = bench.clone(seq=bench.seq)
     await asyncio.sleep(0)
@@ -190,27 +257,10 @@ async def test_a_step_with_unknown_outcome_ends_the_clone_and_the_partial_copy_i
     monkeypatch.setattr(module, "RETRY_S", 0)
     bench = await ready()
     answer = await bench.half_done()
-    await bench.change(bench.session, ops.Unlink(bench.top, b"f4", ROOT))
-    await bench.writes.call(ops.Reap((bench.files[4],), 10))
     bench.log.error = OutcomeUnknown("no quorum")
     bench.go_on()
     assert isinstance(await answer, OutcomeUnknown)
-    assert not bench.deletes.claim(bench.session, bench.volume.id, 10), "a step may still be applied, and need the slice"
     bench.log.error = None
-    await settle(lambda: not bench.staged and bench.deletes.claim(bench.session, bench.volume.id, 10))
-    assert (await bench.clone(seq=bench.seq)).errno == 0
-    assert bench.is_sound()
-
-
-async def test_a_view_that_lives_for_too_long_ends_the_clone():
-    bench = await ready()
-    bench.clones = bench.leader_state(view_life_s=0)
-    await bench.clones.clear()
-    bench.allowed = asyncio.Semaphore(0)
-    answer = bench.clone()
-    for _ in range(5):
-        await let_pass_async(0.001, "the view expires")
-    bench.go_on()
-    assert (await answer).errno == errno.ETIMEDOUT
     await settle(lambda: not bench.staged)
+    assert (await bench.clone(seq=bench.seq)).errno == 0
     assert bench.is_sound()

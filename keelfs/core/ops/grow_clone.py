@@ -1,9 +1,9 @@
 """grow_clone: one step of a copy that shares its source's slices. Result: count = inodes of the copy so far.
 
 The copy is a separate tree (or file) that clients cannot see: its top has no parent, and only the key CLONE refers to it. Its
-contents were read from the state at an earlier index, and the source may have changed since. A slice freed meanwhile is taken
-back from the delete queue, which the leader holds until the copy has its name (background/clones.py). An inline slice
-freed meanwhile is restored from the operation; ENODATA if its bytes are not there either.
+contents were read from a snapshot, which owns their slices (background/clones.py). A leader of format 7 read an earlier state
+instead. So a slice that was freed is taken back from the delete queue, and an inline slice is restored from the operation;
+ENODATA if its bytes are not there either.
 
 The copy is charged to its owners and the volume as it grows, and to the directories above it when it gets its name
 (ops/clone.py). EINVAL for a step that does not follow the last one.

@@ -54,6 +54,8 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         if ctx.accounting.is_overdrawn(payer):  # overwriting is never refused, so further snapshots could keep any amount
             why = f"snapshots and removed files exceed the quota of directory {keys.number_at(payer)}; delete a snapshot"
             raise FsError(errno.EDQUOT, why)
+    if scope is not Scope.TASK and not namespace.is_live(inode_creation.counter(txn, keys.NEXT_INO)):
+        raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
@@ -146,13 +148,11 @@ def _require_no_entry(txn: ReadTxn, ino: int) -> None:
 def _require_room(txn: ReadTxn, inode: Inode) -> None:
     _require_no_entry(txn, inode.ino)
     for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
-        if catalog.head(txn, inode.volume, number).total >= most:
+        if catalog.head(txn, inode.volume, number).shown >= most:
             raise FsError(errno.EDQUOT, f"a {what} has at most {most} snapshots; delete one")
 
 
 def _free_slot(txn: ReadTxn, volume: int) -> int:
-    if not namespace.is_live(inode_creation.counter(txn, keys.NEXT_INO)):
-        raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     last = catalog.head(txn, volume, ANYWHERE).last_slot
     for slot in chain(SLOTS[last:], SLOTS[:last]):
         if txn.get(keys.snapshot(volume, slot)) is None:

@@ -27,7 +27,7 @@ SLOTS: Final = range(1, (1 << SLOT_BITS) - 1)
 #: In place of a directory: the whole volume.
 ANYWHERE: Final = 0
 
-_HEAD: Final = struct.Struct(">BQQQIHQ")
+_HEAD: Final = struct.Struct(">BQQQIHQH")
 _SPACE: Final = struct.Struct(">BQQ")
 
 
@@ -73,6 +73,7 @@ class Snapshot(NamedTuple):
 
 class Head(NamedTuple):
     """Sums up the snapshots of one directory. `newest`: a number for each scope, or 0. `version`: of the last change.
+    `tasks`: how many of `total` have the scope TASK.
 
     The head of ANYWHERE sums up the volume as if all were of the first scope. It stays after the last one, for `last_slot`."""
 
@@ -80,6 +81,12 @@ class Head(NamedTuple):
     total: int = 0
     last_slot: int = 0
     version: int = 0
+    tasks: int = 0
+
+    @property
+    def shown(self) -> int:
+        """How many snapshots users see. Only these count against limits."""
+        return self.total - self.tasks
 
 
 def marks(inode: Inode) -> int:
@@ -215,12 +222,15 @@ def store(txn: WriteTxn, one: Snapshot) -> None:
 
 
 def add(txn: WriteTxn, one: Snapshot) -> None:
+    is_task = one.scope is Scope.TASK
     store(txn, one)
     txn.put(keys.snapshot_name(one.volume, one.directory, one.name), codec.encode_counter(one.number))
     for directory, scope in indexes(one):
         txn.put(keys.snapshot_age(one.volume, directory, scope, one.number), codec.MARK)
         before = head(txn, one.volume, directory)
-        _store_head(txn, one.volume, directory, scope, Head(before.newest, before.total + 1, one.slot, one.version))
+        last_slot = before.last_slot if is_task else one.slot  # no mount learns a task's slot, so it can be used again at once
+        after = Head(before.newest, before.total + 1, last_slot, one.version, before.tasks + is_task)
+        _store_head(txn, one.volume, directory, scope, after)
 
 
 def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
@@ -230,7 +240,8 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
     for directory, scope in indexes(one):
         txn.delete(keys.snapshot_age(one.volume, directory, scope, one.number))
         before = head(txn, one.volume, directory)
-        _store_head(txn, one.volume, directory, scope, before._replace(total=before.total - 1, version=version))
+        after = before._replace(total=before.total - 1, version=version, tasks=before.tasks - (one.scope is Scope.TASK))
+        _store_head(txn, one.volume, directory, scope, after)
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:

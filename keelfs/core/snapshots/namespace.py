@@ -225,7 +225,7 @@ def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
     head = catalog.head(txn, volume, directory)
     newest = max(head.newest[Scope.USER], head.newest[Scope.BACKUP])
     times = [newest and catalog.known(txn, volume, newest).created_ns] * 4
-    fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.total, DIRECTORY_SIZE, volume, directory, 0, 0)
+    fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.shown, DIRECTORY_SIZE, volume, directory, 0, 0)
     return Inode._make((list_of(directory), *fixed, newest + FIRST_COOKIE, *times, head.version, 0, 0, 0, 0, 0, 0))
 
 

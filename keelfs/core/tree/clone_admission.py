@@ -5,7 +5,7 @@ checked again when it gets its name (ops/clone.py).
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from keelfs.core.context import load_in
@@ -24,11 +24,8 @@ from keelfs.core.txn import ReadTxn
 
 
 class Admitted(NamedTuple):
-    """`cost` is the usage in the directories above: a file with names in several directories counts in each."""
-
     top: Inode
-    cost: Cost
-    tight: bool  # the volume has no room for `cost`; only `exact` tells whether it has room for the copy
+    tight: bool  # the volume has no room for `cost_of_copy`; only `exact` tells whether it has room for the copy
 
 
 def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
@@ -44,20 +41,25 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
     above = list(quotas.above(txn, parent.ino))
     if top.ino in [number for number, _ in above]:
         raise FsError(errno.EINVAL, "the clone would be inside its source")
-    cost = cost_of(top)
-    if top.is_dir:
-        below = quotas.of_directory(txn, top.ino)
-        cost = Cost(below.bytes, below.files, below.dirs).plus(cost)
+    cost = cost_of_copy(txn, top)
     for number, account in above:
         if not _fits(quotas.room(account, now_ns), cost):
             raise FsError(
                 errno.EDQUOT, f"directory {number} has no quota for {cost.bytes} bytes, {cost.files + cost.dirs} inodes more"
             )
-    return Admitted(top, cost, not _fits(quotas.room_of_volume(txn, volume), cost))
+    return Admitted(top, not _fits(quotas.room_of_volume(txn, volume), cost))
 
 
-def exact(pieces: Iterable[ClonePiece]) -> Cost:
-    """The usage that a copy adds to its volume."""
+def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
+    """The usage in the directories above a copy: a file with names in several directories counts in each."""
+    if not top.is_dir:
+        return cost_of(top)
+    below = quotas.of_directory(txn, top.ino)
+    return Cost(below.bytes, below.files, below.dirs).plus(cost_of(top))
+
+
+def exact(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
+    """The usage that a copy adds to its volume, up to each piece."""
     size = files = dirs = allocated = attributes = 0
     for piece in pieces:
         if piece.inode is not None:
@@ -72,7 +74,7 @@ def exact(pieces: Iterable[ClonePiece]) -> Cost:
             files += 1
         allocated += sum([extents.allocated(index, value) for index, value in piece.chunks])
         attributes += sum([len(name) + len(value) for name, value in piece.xattrs])
-    return Cost(size + charged(allocated, attributes), files, dirs)
+        yield Cost(size + charged(allocated, attributes), files, dirs)
 
 
 def require_volume(txn: ReadTxn, volume: int, cost: Cost) -> None:

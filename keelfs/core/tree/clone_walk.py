@@ -1,4 +1,4 @@
-"""Walks a file or directory tree and yields it as the pieces of a copy. The state must not change meanwhile.
+"""Walks a file or directory tree and yields it as the pieces of a copy. The tree must not change meanwhile.
 
 Permissions
  - The caller must be able to read everything: every file, and every directory with its entries (EACCES, with the path).
@@ -20,14 +20,14 @@ from keelfs.core import codec, keys
 from keelfs.core.context import load_known
 from keelfs.core.data import extents
 from keelfs.core.entry import ClonePiece, Cred
-from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.errors import FsError
 from keelfs.core.inode import acl_store, xattrs
 from keelfs.core.inode.inode_flags import PRIVILEGED, UNOWNED
 from keelfs.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
-#: An inode whose attributes, extents and inline data are larger is split into several pieces.
+#: An inode whose attributes and extents are larger is split into several pieces.
 PIECE_BYTES: Final = 256 << 10
 #: An attribute, and each unit of extents.work, counts as this many bytes more, so that a piece is little work too.
 _WORK_BYTES: Final = 1024
@@ -89,26 +89,12 @@ def logged_bytes(of: Iterable[ClonePiece], inline: Iterable[tuple[int, bytes]] =
 
 
 def weight(piece: ClonePiece) -> int:
-    """The bytes that a piece may take in the log, with its inline data, and more for the work of applying it."""
+    """The bytes that a piece takes in the log, and more for the work of applying it."""
     return logged_bytes([piece]) + _WORK_BYTES * len(piece.xattrs) + sum([_weight(value) for _, value in piece.chunks])
 
 
 def _weight(chunk: bytes) -> int:
-    return extents.inline_bytes(chunk) + _WORK_BYTES * extents.work(chunk)
-
-
-def inline_bytes(txn: ReadTxn, of: Iterable[ClonePiece]) -> tuple[tuple[int, bytes], ...]:
-    """The data of all inline slices that these pieces refer to."""
-    found: dict[int, bytes] = {}
-    for piece in of:
-        for _, value in piece.chunks:
-            for held in extents.slices(value):
-                if held.inline and held.slice not in found:
-                    data = txn.get(keys.inline(held.slice))
-                    if data is None:
-                        raise CorruptState(f"inline slice {held.slice} has no bytes")
-                    found[held.slice] = data
-    return tuple(found.items())
+    return _WORK_BYTES * extents.work(chunk)
 
 
 def _require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level], name: bytes) -> None:

@@ -1,0 +1,73 @@
+"""The snapshots that the service creates to read a tree at one moment, for as long as a clone or a dump takes.
+
+Users neither see them nor pay for them. They count against no limit, and do not advance the volume's turn of slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import uuid
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from keelfs.base.paced import paced
+from keelfs.core import entry as ops
+from keelfs.core import keys
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Ino
+from keelfs.core.paging import Paged
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.catalog import Scope, Snapshot
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.raft.errors import ReplicationError
+
+_INTERVAL_S: Final = 600.0
+
+
+class TaskSnapshots:
+    """Those of one leadership."""
+
+    def __init__(self, txn: ReadTxn, writes: Writes) -> None:
+        self._txn = txn
+        self._writes = writes
+        self._in_use: set[bytes] = set()  # names
+
+    @contextlib.asynccontextmanager
+    async def of(self, volume: int, directory: int) -> AsyncGenerator[SnapshotView, None]:
+        """A new snapshot of a directory. The next leader deletes it, and so may a repair or the volume's destruction. Leaving
+        the context does not wait for the deletion. Raises FsError, ReplicationError, CorruptState."""
+        name = b"task-" + uuid.uuid4().hex.encode()
+        self._in_use.add(name)
+        try:
+            result = await self._writes.call(ops.CreateSnapshot(Ino(directory), name, ops.ROOT, scope=Scope.TASK))
+            if result.errno:
+                raise FsError(result.errno, result.detail)
+            if (one := catalog.by_number(self._txn, volume, result.first)) is None:
+                raise FsError(errno.ENOENT, "the volume is being destroyed")
+            try:
+                yield SnapshotView(self._txn, one)
+            finally:
+                self._writes.submit(ops.Item(0, 0, 0, _deletion(one)), None, lambda _: None, volume)
+        finally:
+            self._in_use.remove(name)
+
+    async def run(self) -> None:
+        """Delete what earlier leaders and failed operations have left, until cancelled."""
+        while True:
+            await self.delete_unused()
+            await asyncio.sleep(_INTERVAL_S)
+
+    async def delete_unused(self) -> None:
+        async for _, value in paced(Paged(self._txn).scan(keys.SNAPSHOT)):
+            with contextlib.suppress(CorruptState, ReplicationError):  # the next round tries again
+                one = catalog.decode(value)
+                if one.scope is Scope.TASK and one.name not in self._in_use and not catalog.is_deleted(self._txn, one):
+                    await self._writes.call(_deletion(one))
+
+
+def _deletion(one: Snapshot) -> ops.DeleteSnapshot:
+    return ops.DeleteSnapshot(one.volume, one.number, ops.ROOT)
