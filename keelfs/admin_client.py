@@ -36,7 +36,7 @@ from keelfs.protos import (
 
 ELECTION_S: Final = 10.0
 _TIMEOUT_S: Final = 30.0
-_LONG_S: Final = 3600.0  # for calls that process a whole volume or return the whole state
+_LONG_S: Final = 3600.0  # for calls that process a whole volume
 _CONNECT_S: Final = 2.0
 _AGAIN_S: Final = 0.2
 _HOPS_MAX: Final = 8
@@ -387,10 +387,10 @@ class AdminClient:
         return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": self.metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
-        """A node's streamed answer."""
+        """A node's streamed answer. It has no deadline: the node ends one that stalls, and keepalive notices a dead node."""
         node = self._first_reachable()
         try:
-            yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, **self._options(_LONG_S))
+            yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, **self._options(None))
         except grpc.RpcError as error:
             raise self._failure(node, error, reads=True).error from error
 

@@ -133,9 +133,7 @@ TABLE: Final = (
     Kind(SNAPSHOT, "snapshot", "volume u32, slot u16", "version u8, JSON"),
     Kind(SNAPSHOT_NAME, "snapshot by name", "volume u32, directory u64, name 1..255", "number u64"),
     Kind(SNAPSHOT_AGE, "snapshot by age", "volume u32, directory u64 or 0, scope u8, inverted number u64", "version u8"),
-    Kind(
-        SNAPSHOT_HEAD, "snapshots of a directory", "volume u32, directory u64 or 0", "newest by scope, counts, last slot"
-    ),
+    Kind(SNAPSHOT_HEAD, "snapshots of a directory", "volume u32, directory u64 or 0", "newest by scope, counts, last slot"),
     Kind(SNAPSHOT_SPACE, "space that a snapshot keeps", "volume u32, number u64", "bytes, inodes; absent = none"),
     Kind(DELETED_SNAPSHOT, "snapshot being removed", "volume u32, number u64", "version u8, the last key done"),
     Kind(HISTORY, "snapshots that contain an inode", "ino u64", "volume, the newest, its next cookie; spans of numbers"),

@@ -47,7 +47,6 @@ _log = get_logger(__name__)
 DESTROY_STEP: Final = 500
 _STALL_BYTES_MAX: Final = 16 << 10
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
-VIEW_LIFE_S: Final = 900.0
 
 
 def _require(result: ops.Result, name: str) -> ops.Result:
@@ -239,7 +238,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     @streaming
     async def Dump(self, request: admin_pb2.DumpRequest, context: object) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
         await self._reported(request.volume)
-        async with contextlib.aclosing(self._dumps.dump(request)) as pieces:  # ends the process as soon as the caller leaves
+        dump = self._dumps.dump(request, self._leadership.leader_state)
+        async with contextlib.aclosing(dump) as pieces:  # ends the process as soon as the caller leaves
             async for piece in pieces:
                 yield piece
 
@@ -364,7 +364,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         async with self._viewing:  # one at a time: a view keeps pages of the store
             await self._reported()
             view = self._resources.view()
-            overdue = asyncio.get_running_loop().call_later(VIEW_LIFE_S, view.close)
+            view.close_when_stalled()
             try:
                 for volume, held in quarantine.all_quarantines(view):
                     raise CorruptState(quarantine.text(volume, held))
@@ -375,7 +375,6 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
                 message = f"the metadata is damaged, so unused objects cannot be found: {damage}. Run `keelfs fsck`"
                 raise AdminError(errno.EIO, "damaged", message) from damage
             finally:
-                overdue.cancel()
                 view.close()
 
     @answering

@@ -7,6 +7,7 @@ between. Repeated calls change nothing, so a load can continue after a lost conn
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import json
 import os
@@ -20,21 +21,24 @@ from google.protobuf.message import DecodeError
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.core.model import Volume
 from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
-from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica import backup_state, log_format
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
+from keelfs.metaserver.store.view import STALL_S
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, dump_pb2
+from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
 PIECE_BYTES: Final = 256 << 10
-#: The limit on concurrent dumps: together they may use one or two cores, and each keeps the state's file from reusing pages.
+#: The limit on concurrent dumps: together they may use one or two cores, and each may keep the state's file from reusing pages.
 DUMPS_MAX: Final = 2
-DUMP_LIFE_S: Final = 3600.0
 NODES_MAX: Final = 1024  # of a batch
 
 #: Settings that are a volume's own and not its dump's.
@@ -50,7 +54,9 @@ class Dumps:
         self._running = 0
         self._backing_up = asyncio.Lock()
 
-    async def dump(self, request: admin_pb2.DumpRequest) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
+    async def dump(
+        self, request: admin_pb2.DumpRequest, leader_state: LeaderState | None
+    ) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
         """A dump of the state as it is now or a little later, or of a backup's snapshot. Raises AdminError, FsError."""
         resources = self._resources
         if len(request.path) > wire.PATH_BYTES_MAX:
@@ -58,28 +64,45 @@ class Dumps:
         volume = reads.volume_by_name(self._txn, request.volume)
         if not volume.is_live:
             raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is being loaded or destroyed")
-        if not reads.resolve(self._txn, volume.root, request.path).is_dir:
+        if not (top := reads.resolve(self._txn, volume.root, request.path)).is_dir:
             raise AdminError(errno.ENOTDIR, "bad-path", "only a volume or a directory can be dumped")
         if self._running >= DUMPS_MAX:
             raise AdminError(errno.EBUSY, "busy", f"{DUMPS_MAX} dumps run on this node already; try again when one is done")
         self._running += 1
         try:
-            await resources.pressure.checkpoint_now()  # the process reads the state from disk
-            arguments = (str(resources.config.data_dir / "state"), volume.name, request.path.hex(), resources.cluster_id())
-            backup = request.backup[: wire.PATH_BYTES_MAX].encode().hex()
-            command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments, backup)
-            async with asyncio.timeout(DUMP_LIFE_S), child_process.running(command, piped=True) as process:
-                while data := await process.read(PIECE_BYTES):
-                    yield admin_pb2.DumpPiece(data=data)
-                said = await process.complaint()
-                if await process.wait():
-                    raise AdminError(errno.EIO, "dump-failed", f"the dump failed: {said}")
+            async with self._snapshot(leader_state, volume, top.ino, request.backup) as number:
+                await resources.pressure.checkpoint_now()  # the process reads the state from disk
+                arguments = (str(resources.config.data_dir / "state"), volume.name, request.path.hex(), resources.cluster_id())
+                command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments, str(number))
+                async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
+                    while data := await process.read(PIECE_BYTES):
+                        stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                        yield admin_pb2.DumpPiece(data=data)
+                    said = await process.complaint()
+                    if await process.wait():
+                        raise AdminError(errno.EIO, "dump-failed", f"the dump failed: {said}")
             _log.info("a volume was dumped", volume=volume.name)
         except TimeoutError as error:
-            message = f"the dump was not taken within {DUMP_LIFE_S / 60:g} minutes"
+            message = f"the dump made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the dump goes"
             raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
         finally:
             self._running -= 1
+
+    @contextlib.asynccontextmanager
+    async def _snapshot(
+        self, leader_state: LeaderState | None, volume: Volume, top: int, backup: str
+    ) -> AsyncGenerator[int, None]:
+        """The number of the snapshot to dump. 0 where none can be created: at a follower or a mirror, in a damaged volume, with
+        a full disk, or before format 8."""
+        async with contextlib.AsyncExitStack() as stack:
+            one = None
+            if backup:
+                if (one := backup_state.snapshot_of(self._txn, volume, backup)) is None:
+                    raise AdminError(errno.EIO, "dump-failed", f"the dump failed: backup {backup[:80]} has no snapshot")
+            elif leader_state is not None and leader_state.owns_data():
+                with contextlib.suppress(FsError, ReplicationError):
+                    one = (await stack.enter_async_context(leader_state.background.task_snapshots.of(volume.id, top))).snapshot
+            yield 0 if one is None else one.number
 
     async def back_up(self, volume: str) -> str:
         """Write a dump to the volume's store with this node's credentials. Returns the backup as JSON. Raises AdminError."""

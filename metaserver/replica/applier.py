@@ -45,9 +45,6 @@ _log = get_logger(__name__)
 #: The limit on open captures: each keeps the store's file from reusing pages.
 CAPTURES_MAX: Final = 4
 
-#: The longest lifetime of a capture. Reading it after that raises OSError.
-CAPTURE_LIFE_S: Final = 900.0
-
 
 class EntryFailed(MetaserverError):
     """An entry cannot be applied on any node. The message says what to do."""
@@ -73,7 +70,7 @@ class StateCapture:
 
     @property
     def closed(self) -> bool:
-        return self._view is None
+        return (view := self._view) is None or view.is_closed
 
     def chunks(self) -> Iterator[bytes]:
         """The captured state in pieces. Closes the capture at the end. Raises OSError, with ECANCELED if the capture was
@@ -103,7 +100,6 @@ class Applier:
         apply: Steps = machine.steps,
         *,
         paused: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
-        capture_life_s: float = CAPTURE_LIFE_S,
         overloaded: Callable[[], bool] = lambda: False,
         changelog: Changelog | None = None,
         waived: Collection[int] = (),
@@ -127,7 +123,6 @@ class Applier:
         self._store = store
         self._apply = apply
         self._paused = paused
-        self._capture_life_s = capture_life_s
         self._captures: list[StateCapture] = []
         self._marks = Marks()
         self._installing = asyncio.Lock()
@@ -219,11 +214,12 @@ class Applier:
         if len(self._captures) >= CAPTURES_MAX:
             raise OSError(errno.EBUSY, f"{CAPTURES_MAX} state images are being taken already")
         try:
-            capture = StateCapture(self._store.view())
+            view = self._store.view()
         except StoreError as error:
             raise _os_error(error) from error
+        view.close_when_stalled()
+        capture = StateCapture(view)
         self._captures.append(capture)
-        asyncio.get_running_loop().call_later(self._capture_life_s, capture.close)
         return capture
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:

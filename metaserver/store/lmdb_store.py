@@ -198,6 +198,15 @@ class LmdbStore:
             self._txn = self._env.begin()
             self._record = self._read_record()
 
+    def renew_if_kept(self, *keys: bytes) -> None:
+        """Like `renew`, unless the last checkpoint lacks one of these keys. Then reads stay as they are."""
+        with translated(self._path):
+            newer = self._env.begin()
+            if all(newer.get(key) is not None for key in keys):
+                self._txn, newer = newer, self._txn
+                self._record = self._read_record()
+            newer.abort()
+
     def receive(self, index: int, digest: bytes) -> IncomingFile:
         """Start receiving a state in a file beside this one's; see IncomingFile."""
         return IncomingFile(_incoming(self._data), Record(index, digest), self._map_bytes)

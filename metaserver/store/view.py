@@ -6,11 +6,13 @@ Whether the transaction sees that checkpoint or the one before, the copied chang
 twice has no effect. Copying a dict of 20,000 keys takes 0.3 ms, of 200,000 (the limit) about 5 ms.
 
 Until a view is closed, LMDB cannot reuse the pages that it sees, so the file grows, and the copied values stay in memory.
-Callers must therefore limit a view's lifetime.
+So a view whose reader may hang needs `close_when_stalled`.
 """
 
 from __future__ import annotations
 
+import asyncio
+import weakref
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, Protocol
@@ -22,6 +24,8 @@ from keelfs.metaserver.store.pairs import Pair
 
 #: Enough for most directories and files.
 _FIRST_PAGE: Final = 16
+#: A reader of the state that makes no progress for this long loses its transaction.
+STALL_S: Final = 900.0
 
 
 class Source(Protocol):
@@ -51,6 +55,8 @@ class View:
         self.index = index
         self.digest = digest  # the chain's, at `index`
         self._groups: dict[bytes, list[bytes]] | None = None  # the changed keys, by what scans ask for
+        self._pages_read = 0
+        self.is_closed = False
 
     def pairs(self) -> Iterator[Pair]:
         """All pairs in key order. Pauses at intervals for the event loop (pacing.py). Raises StoreError when closed
@@ -84,7 +90,19 @@ class View:
         return merge(((key, changes[key]) for key in keys), lower) if found else lower
 
     def close(self) -> None:
+        self.is_closed = True
         self._source.close()
+
+    def close_when_stalled(self) -> None:
+        """Close the view after a period of STALL_S in which no scan has advanced. Call this in the event loop."""
+        look, before = weakref.WeakMethod(self._close_if_at), self._pages_read  # the timer must not keep the copied changes
+        asyncio.get_running_loop().call_later(STALL_S, lambda: (method := look()) and method(before))
+
+    def _close_if_at(self, pages_read: int) -> None:
+        if self._pages_read == pages_read:
+            self.close()
+        else:
+            self.close_when_stalled()
 
     def _grouped(self) -> dict[bytes, list[bytes]]:
         groups: dict[bytes, list[bytes]] = {}
@@ -97,6 +115,7 @@ class View:
     def _pages(self, prefix: bytes, after: bytes) -> Iterator[Pair]:
         count = _FIRST_PAGE
         while pairs := self._source.page(prefix, after, count):
+            self._pages_read += 1
             yield from pairs
             if count == STRETCH_KEYS:
                 rest()
@@ -104,5 +123,6 @@ class View:
 
     def _below(self) -> Iterator[Pair]:
         while pairs := self._source.read(STRETCH_KEYS):
+            self._pages_read += 1
             yield from pairs
             rest()

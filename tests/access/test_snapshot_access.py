@@ -61,9 +61,7 @@ async def stat(peer: Peer, ino: int) -> int:
     return (await send(peer, pb.GetAttr(ino=ino))).errno
 
 
-async def test_a_snapshot_is_read_and_cloned_but_never_changed(
-    site: Site, admin: Peer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin: Peer) -> None:
     live = await sample(admin, b"frozen")
     ino_of(await send(admin, pb.Link(ino=live.file, parent=admin.root, name=b"outside")))
     then = old(await snap(admin, live.top), live)
