@@ -14,11 +14,12 @@ from staged_clone import StagedClone
 
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
+from keelfs.core.cluster import formats
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl_store
-from keelfs.core.model import CHUNK_BYTES, Inode
+from keelfs.core.model import CHUNK_BYTES, Ino, Inode
 from keelfs.core.space import quotas
 from keelfs.core.tree import tree_removal
 
@@ -356,3 +357,42 @@ def test_steps_come_in_order_and_only_what_was_built_gets_a_place() -> None:
     assert result.errno == errno.EINVAL
     clone.drop()
     assert invariants.check(world.txn) == []
+
+
+def top_of(clone: StagedClone) -> Ino:
+    """A client can guess the numbers of an unfinished copy."""
+    return Ino(codec.decode_clone(clone.world.txn.data[keys.clone(clone.world.session, clone.seq)]).first)
+
+
+def test_a_copy_gets_no_name_inside_itself() -> None:
+    """The cycle put the volume into quarantine."""
+    world = with_files(1)
+    world.serve(e.RaiseFormat(formats.NEWEST))
+    target = world.inode_of(e.MkDir(world.root, b"target", 0o755, 0, ROOT))
+    clone = StagedClone(world, world.resolve("d"), target.ino, b"copy")
+    clone.grow(9)
+    assert not world.do(e.Rename(world.root, b"target", top_of(clone), b"target", 0, ROOT)).errno
+    assert clone.place().errno == errno.EINVAL
+    clone.drop()
+    assert invariants.check(world.txn) == []
+
+
+@pytest.mark.parametrize("days", [0, 1])
+def test_a_file_that_a_client_has_removed_from_a_copy_gets_no_further_name(days: int) -> None:
+    world = with_files(1)
+    world.serve(e.RaiseFormat(formats.NEWEST))
+    world.serve(e.SetVolume(world.volume, f'{{"trash_days": {days}}}'))
+    world.do(e.Link(world.resolve("d/f0"), world.resolve("d"), b"second", ROOT))
+    clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
+    clone.grow(2)
+    assert not world.do(e.Unlink(top_of(clone), b"f0", ROOT)).errno
+    assert clone.run().errno == errno.ENOENT
+    assert invariants.check(world.txn) == []
+
+
+def test_the_unfinished_copy_of_a_file_cannot_be_linked() -> None:
+    world = with_files(1)
+    world.serve(e.RaiseFormat(formats.NEWEST))
+    clone = StagedClone(world, world.resolve("d/f0"), world.root, b"copy")
+    clone.grow(9)
+    assert world.do(e.Link(top_of(clone), world.root, b"early", ROOT)).errno == errno.ENOENT

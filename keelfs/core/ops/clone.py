@@ -2,7 +2,7 @@
 
 grow_clone made the copy for the same session and seq, from the state at one index. It was invisible until now and appears as a
 whole. If the operation is refused, the copy stays without a name and is dropped. EDQUOT if it exceeds the directories' limits,
-ENAMETOOLONG if it would be too deep.
+ENAMETOOLONG if it would be too deep, EINVAL if it would be inside itself.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load
 from keelfs.core.entry import Clone, Result
 from keelfs.core.errors import FsError
@@ -29,6 +30,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Clone) -> Result:
     clone = codec.decode_clone(value)
     if clone.volume != parent.volume:
         raise FsError(errno.EXDEV, f"directory {parent.ino} is of another volume")
+    if clone.first in ctx.accounting.above(parent.ino) and formats.of_state(txn) >= formats.SNAPSHOTS:
+        raise FsError(errno.EINVAL, f"directory {parent.ino} was moved into the copy")
     top = load(txn, clone.first)
     if top.is_dir and parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")

@@ -15,6 +15,7 @@ import errno
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import formats
 from keelfs.core.codec import KeptClone
 from keelfs.core.context import Context, load_volume
 from keelfs.core.data import extents
@@ -23,6 +24,7 @@ from keelfs.core.data.slices import regain
 from keelfs.core.entry import ClonePiece, GrowClone, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of
 from keelfs.core.model import FIRST_COOKIE, Ino, Inode
 from keelfs.core.tree import directory, inode_creation
@@ -157,6 +159,8 @@ class _Step:
             if value is None:
                 raise FsError(errno.ENOENT, f"inode {ino} of the copy is gone")
             found = self._before[ino] = self._after[ino] = codec.decode_inode(ino, value)
+            if (found.flags & TRASHED or not found.nlink) and formats.of_state(self._txn) >= formats.SNAPSHOTS:
+                raise FsError(errno.ENOENT, f"inode {ino} of the copy was removed")
         return found
 
     @property
