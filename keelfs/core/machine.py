@@ -219,6 +219,9 @@ def _in_order(
     txn = preserver or txn
     accounting = UsageAccounting(txn, times[0])
     for item in entry.items:
+        if preserver is not None and type(item.op) is Repair:  # it would write the accounts of earlier items as its own
+            accounting.settle()
+            preserver.save()
         result = _apply_item(txn, version, times, accounting, item, refusal(item) if refusal else None)
         if preserver is not None:
             # A repair mends the snapshots that share the damaged keys, too.

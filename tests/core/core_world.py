@@ -98,9 +98,9 @@ class World:
     def open_session(self) -> int:
         return self.serve(OpenSession(self.volume, self.root, b"secret", "test")).first
 
-    def apply(self, *items: Item) -> list[Result]:
+    def apply(self, *items: Item, volume: int = 0) -> list[Result]:
         self.index += 1
-        entry = Entry(self.index, self.now_ns, items)
+        entry = Entry(self.index, self.now_ns, items, volume)
         self.log.append(entry)
         return machine.apply(self.txn, entry)
 

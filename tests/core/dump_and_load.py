@@ -47,9 +47,12 @@ class Loader:
         return result
 
     def begin(self) -> e.Result:
+        return self.apply(self.first_op())
+
+    def first_op(self) -> e.BeginLoad:
         origins = tuple([e.LoadOrigin(one.number, one.prefix, False, one.last, one.uuid) for one in self.header.origins])
         settings = json.loads(self.header.settings_json or "{}") | {"prefix": f"{self.name}.1"}
-        return self.apply(e.BeginLoad(self.name, json.dumps(settings), self.header.id, self.header.nodes_max, origins))
+        return e.BeginLoad(self.name, json.dumps(settings), self.header.id, self.header.nodes_max, origins)
 
     def load(self) -> None:
         """All of it; every other batch comes twice."""

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from test_core_snapshot_machine import Run
 
+from keelfs.core import entry as e
 from keelfs.core import invariants, keys
 from keelfs.core.data import extents
 from keelfs.core.repair import plan, steps
@@ -40,6 +41,14 @@ def test_a_repair_leaves_only_whole_snapshots(kind: bytes, value: bytes | None) 
     run.sweep()
     run.compare()
     assert invariants.check(world.txn) == []
+
+
+def test_a_repair_does_not_let_earlier_changes_of_its_entry_into_the_accounts_of_a_snapshot() -> None:
+    run = Run(0)
+    run.apply(e.CreateSnapshot(run.world.root, b"empty", e.ROOT))
+    results = run.apply(e.MkDir(run.world.root, b"later", 0o755, 0, e.ROOT), run.rewrite())
+    assert [one.errno for one in results] == [0, 0]
+    run.compare()
 
 
 def test_gc_and_copies_of_the_store_get_the_slices_that_only_snapshots_keep() -> None:

@@ -3,35 +3,53 @@ of its moment, keep nothing else, and leave nothing behind."""
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import json
 import random
+import stat
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import pytest
-from core_world import World
+from core_world import SECOND, World
+from dump_and_load import Loader, dumped
 
-from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
+from keelfs.core.cluster import formats
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item, Result
-from keelfs.core.inode import acl, inode_flags
-from keelfs.core.model import CHUNK_BYTES, Ino, Inode, Limits
-from keelfs.core.ops import sweep
+from keelfs.core.inode import acl, ancestors, inode_flags
+from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Ino, Inode, KeyChange, Limits
+from keelfs.core.ops import compact_chunk, fallocate, repair, sweep
 from keelfs.core.repair import plan
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.snapshots import catalog, history, namespace
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.tree import clone_walk
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica import log_format
 from tests import acl_text
 
 NAMES = [b"a", b"ab", b"b", b"c", b"d", b"x" * 255]
+XATTRS = [b"user.a", b"user.ab"]
 LISTS = ["u::rwx,u:1000:r--,g::rwx,m::rwx,o::---", "u::rw-,g::r--,g:7:rwx,m::rwx,o::r--", "u::rwx,g::r-x,o::r-x"]
+#: Mode, offset and length of a Fallocate.
+RANGES = [(0, 0, 4 * CHUNK_BYTES), (fallocate.ZERO_RANGE, 5, 10), (fallocate.COLLAPSE_RANGE, 4096, CHUNK_BYTES - 4096)]
 OF_SNAPSHOTS = b"awnjiyvx"
+#: These change no key of a volume. A mirror's record only wraps other operations.
+OF_CLUSTER = {
+    *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore),
+    *(e.Fence, e.AddGrant, e.RevokeGrant, e.SkipNumbers, e.RaiseFormat),
+}
+NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.LeaseIds, e.SetLock, e.CancelLock, e.Clone)
 Copy = dict[bytes, tuple[Any, ...]]
+#: Operations that build on each other. It gets the result of each, and other operations come in between.
+Job = Generator[e.Op, Result, None]
 
 
 def walk(txn: ReadTxn, inode: Inode, left_out: int = 0, path: bytes = b"") -> Iterator[tuple[bytes, Inode]]:
@@ -71,28 +89,73 @@ class Run:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.world = World(json.dumps({"inline_bytes": 64, "trash_days": seed % 2}))
+        self.world.serve(e.RaiseFormat(formats.NEWEST))
         self.copies: dict[int, Copy] = {}
-        self.done: Counter[str] = Counter()
+        self.done: Counter[type] = Counter()
         leased = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000))
         self.slices = iter(range(leased.first, leased.first + leased.count))
         self.inodes: list[Inode] = []
+        self.written: set[int] = set()  # slices that have objects
+        self.queued: dict[bytes, bytes] = {}  # all that the delete queue has ever had
 
     def pick(self, wanted: Callable[[Inode], bool] = bool) -> Ino:
         return self.random.choice([one.ino for one in self.inodes if wanted(one)] or [self.world.root])
 
     def place(self) -> tuple[Ino, bytes]:
-        return self.pick(lambda one: one.is_dir), self.random.choice(NAMES)
+        """Mostly a free name outside the trash, or few operations would succeed."""
+        for _ in range(4):
+            parent, name = self.pick(lambda one: one.is_dir), self.random.choice(NAMES)
+            is_trash = any(one.ino == parent and one.flags & inode_flags.UNOWNED for one in self.inodes)
+            if not is_trash and self.world.txn.get(keys.dentry(parent, name)) is None:
+                break
+        return parent, name
 
     def entry(self) -> tuple[Ino, bytes]:
         found = [(Ino(keys.number_at(key)), key[9:]) for key, _ in self.world.txn.scan(keys.DENTRY)]
-        return self.random.choice(found) if found else self.place()
+        own = {one.ino for one in self.inodes}
+        return self.random.choice([one for one in found if one[0] in own] or [self.place()])
+
+    def numbers(self, prefix: bytes) -> tuple[Any, ...]:
+        """The first number of some keys of a kind."""
+        found = [keys.number_at(key) for key, _ in self.world.txn.scan(prefix)]
+        return tuple(self.random.sample(found, min(len(found), 2)))
+
+    def chunks(self) -> list[tuple[Ino, int, list[Extent]]]:
+        """The live chunks that have data, in random order: file, index and the extents with data."""
+        own = {one.ino for one in self.inodes}
+        found = [
+            (Ino(keys.number_at(key)), keys.short_at(key, 9), [one for one in extents.decode(value) if one.slice != ZEROS])
+            for key, value in self.world.txn.scan(keys.CHUNK)
+        ]
+        return [one for one in self.random.sample(found, len(found)) if one[0] in own and one[2]]
 
     def write(self) -> e.Op:
         draw = self.random
         chunk, is_inline = draw.choice([(0, True), (0, False), (1, False)])
         data, digests = (draw.randbytes(20), b"") if is_inline else (b"", draw.randbytes(32))
-        new = e.NewSlice(chunk, draw.choice([0, 10, 20]), next(self.slices), 20, 0, 20, data, digests=digests)
+        size = 20 if is_inline else draw.choice([20, 40])  # the larger one is a pack
+        new = e.NewSlice(chunk, draw.choice([0, 10, 20]), next(self.slices), size, 0, 20, data, digests=digests)
+        if self.written and draw.random() < 0.2:
+            new = e.NewSlice(chunk, new.pos, max(self.written), 40, 20, 20, joins=True)
         return e.CommitSlices(self.pick(lambda one: one.is_reg), (new,), 0, False)
+
+    def compact(self) -> e.Op:
+        for ino, index, row in self.chunks():
+            ranges, fills = tuple([one[:2] for one in row]), self.random.random() < 0.2
+            old = extents.within(self.world.txn.data[keys.chunk(ino, index)], row[0].pos, sum(ranges[-1]))
+            return e.CompactChunk(ino, index, next(self.slices), ranges, compact_chunk.digest(old), bytes(32), fills)
+        return self.write()
+
+    def repack(self) -> e.Op:
+        some = self.chunks()[:3]
+        sizes = {one.slice: one.size for _, _, row in some for one in row[:2]}
+        copies = tuple([e.CopiedRange(number, 0, size, 1000 * at) for at, (number, size) in enumerate(sizes.items())])
+        return e.Repack(next(self.slices), 10_000, copies, tuple([one[:2] for one in some]), bytes(32))
+
+    def rewrite(self) -> e.Op:
+        """A repair that changes nothing. It must not keep the rest of its entry from being saved."""
+        key = keys.inode(self.pick())
+        return e.Repair((KeyChange(key, repair.digest(self.world.txn.data[key]), self.world.txn.data[key]),))
 
     def change(self) -> e.Op:
         draw, file, volume = self.random, self.pick(lambda one: one.is_reg), self.world.volume
@@ -104,14 +167,27 @@ class Run:
             (4, lambda: e.Link(file, *self.place(), ROOT)),
             (4, lambda: e.Unlink(*self.entry(), ROOT)),
             (2, lambda: e.RmDir(*self.entry(), ROOT)),
-            (8, lambda: e.Rename(*self.entry(), *self.place(), draw.choice([0, 0, e.RENAME_EXCHANGE]), ROOT)),
+            (6, lambda: e.Rename(*self.entry(), *self.place(), draw.choice([0, 0, 0, e.RENAME_WHITEOUT]), ROOT)),
+            (4, lambda: e.Rename(*self.entry(), *self.entry(), draw.choice([0, e.RENAME_EXCHANGE]), ROOT)),
             (8, self.write),
             (2, lambda: e.SetAttr(file, e.SetAttrValid.SIZE, 0, 0, 0, draw.choice([0, 15, CHUNK_BYTES]), 0, 0, 0, ROOT)),
             (2, lambda: e.SetAttr(self.pick(), e.SetAttrValid.MODE, draw.choice([0o700, 0o755]), 0, 0, 0, 0, 0, 0, ROOT)),
             (2, lambda: e.CopyRange(file, 0, self.pick(lambda one: one.is_reg), 20, 30)),
-            (1, lambda: e.Fallocate(file, 0, 0, 4 * CHUNK_BYTES)),
-            (2, lambda: e.SetXattr(self.pick(), b"user." + draw.choice(NAMES[:3]), draw.randbytes(draw.randrange(2)), 0, ROOT)),
-            (1, lambda: e.RemoveXattr(self.pick(), b"user." + draw.choice(NAMES[:3]), ROOT)),
+            (2, lambda: e.Fallocate(file, *draw.choice(RANGES))),
+            (3, self.compact),
+            (3, self.repack),
+            (1, self.rewrite),
+            (1, lambda: e.MkNod(*self.place(), stat.S_IFIFO | 0o644, 0, 0, ROOT)),
+            (1, lambda: e.SetAttr(self.pick(), e.SetAttrValid.UID, 0, draw.randrange(3), 0, 0, 0, 0, 0, ROOT)),
+            (1, lambda: e.SetLock(file, 1, e.LOCK_FLOCK, draw.choice([fcntl.F_WRLCK, fcntl.F_UNLCK]), 0, 0, 1)),
+            (1, lambda: draw.choice([e.CancelLock(1), e.LeaseIds(e.LEASE_INODES, 1)])),
+            (1, lambda: e.SetVolume(volume, json.dumps({"trash_days": draw.randrange(2)}))),
+            (1, lambda: e.ScheduleSnapshots(volume, self.place()[0], draw.randrange(2), 0, 0, ROOT)),
+            (1, lambda: e.Recharge(draw.choice(self.numbers(keys.BACKLOG) or (file,)))),
+            (1, lambda: e.FinishDeletes(self.numbers(keys.DOOMED))),
+            (1, lambda: e.Sweep(volume, 10, (file,), 1 << 62, victims=self.numbers(keys.REMOVAL))),
+            (2, lambda: e.SetXattr(self.pick(), draw.choice(XATTRS), draw.randbytes(draw.randrange(2)), 0, ROOT)),
+            (2, lambda: e.RemoveXattr(self.pick(lambda one: one.xattr_bytes > 0), draw.choice(XATTRS), ROOT)),
             (2, lambda: e.SetXattr(self.pick(), draw.choice([*acl.NAMES]), acl_text.to_bytes(draw.choice(LISTS)), 0, ROOT)),
             (1, lambda: e.SetFlags(self.pick(), draw.choice([0, inode_flags.NODUMP]), ROOT)),
             (1, lambda: e.NoteReads((file,), self.world.now_ns)),
@@ -119,23 +195,40 @@ class Run:
             (1, lambda: e.RemoveTree(*self.entry(), draw.random() < 0.5, ROOT)),
             (2, lambda: e.Reap(tuple(reads.orphans(self.world.txn)), 1)),
             (5, lambda: e.Sweep(volume, draw.choice([1, 10, 100]), (), 1 << 62)),
-            (4, lambda: e.CreateSnapshot(self.place()[0], b"%d" % draw.randrange(99), ROOT, scope=draw.choice([0, 0, 1, 2]))),
+            (5, lambda: e.CreateSnapshot(self.place()[0], b"%d" % draw.randrange(99), ROOT, scope=draw.choice([0, 0, 1, 2]))),
             (3, lambda: e.DeleteSnapshot(volume, some, ROOT)),
         ]
         return draw.choices([make for _, make in choices], [weight for weight, _ in choices])[0]()
 
-    def step(self) -> None:
+    def step(self, *others: e.Op) -> list[Result]:
+        """One entry of random operations, with `others` among them. Returns the results of those."""
+        world, draw = self.world, self.random
+        found = [codec.decode_inode(keys.number_at(key), value) for key, value in world.txn.scan(keys.INODE)]
+        self.inodes = [one for one in found if one.volume == world.volume]
+        if draw.random() < 0.01:  # the trash expires
+            world.waited_ns += 2 * 86_400 * SECOND
+        ops = [self.change() for _ in range(draw.choice([1, 1, 4]))]
+        at = draw.randint(0, len(ops))
+        return self.apply(*ops[:at], *others, *ops[at:])[at : at + len(others)]
+
+    def apply(self, *ops: e.Op) -> list[Result]:
         world = self.world
-        self.inodes = [codec.decode_inode(keys.number_at(key), value) for key, value in world.txn.scan(keys.INODE)]
-        ops = [self.change() for _ in range(self.random.choice([1, 1, 4]))]
-        results = world.apply(*[Item(world.session if type(op) is e.CommitSlices else 0, 0, 0, op) for op in ops])
+        items = [Item(world.session * isinstance(op, NEED_SESSION), world.seq * isinstance(op, e.Clone), 0, op) for op in ops]
+        results = world.apply(*items, volume=self.random.choice([world.volume, world.volume, 0]))
         for op, result in zip(ops, results, strict=True):
             if not result.errno:
                 self.follow(op, result)
+        for key, value in world.txn.scan(keys.DOOMED):  # the value has the entry's time
+            assert self.queued.setdefault(key, value) == value, f"slice {keys.number_at(key)} was queued twice"
+        return results
 
     def follow(self, op: e.Op, result: Result) -> None:
-        self.done[type(op).__name__] += 1
-        if isinstance(op, e.DeleteSnapshot):
+        self.done[type(op)] += 1
+        if isinstance(op, e.CommitSlices):
+            self.written |= {one.slice for one in op.slices if not one.data}
+        elif isinstance(op, e.CompactChunk | e.Repack):
+            self.written.add(op.slice)
+        elif isinstance(op, e.DeleteSnapshot):
             del self.copies[op.number]
         elif isinstance(op, e.CreateSnapshot):
             exists = self.world.txn.get(keys.tree(op.ino)) is not None  # the same entry may have removed it
@@ -153,7 +246,14 @@ class Run:
 
     def sweep(self) -> None:
         while sweep.has_work(self.world.txn, self.world.volume, self.world.now_ns):
-            assert self.world.serve(e.Sweep(self.world.volume, 100, (), 1 << 62)).count
+            assert self.apply(e.Sweep(self.world.volume, 100, (), 1 << 62))[0].count
+
+    def require_each_slice_used_or_queued(self) -> None:
+        """Nothing else would ever delete its objects."""
+        chunks = [value for _, value in self.world.txn.scan(keys.CHUNK)]
+        chunks += [chunk for pair in self.world.txn.scan(keys.VERSION) if (chunk := history.saved_chunk(*pair))]
+        used = {one.slice for chunk in chunks for one in extents.slices(chunk)}
+        assert self.written - used == self.written & {*map(keys.number_at, self.queued)}
 
     def require_nothing_else_kept(self) -> None:
         """Every saved chunk is one that a snapshot shows."""
@@ -184,41 +284,126 @@ class Run:
                     assert any(txn.get(keys.changed(n, keys.inode(plain.ino))) for n in later), (one, plain)
 
 
-def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[str]:
+def clone(run: Run) -> Job:
+    """Copies from a snapshot, as the leader does, and sometimes gives up."""
+    world, draw = run.world, run.random
+    number = (yield e.CreateSnapshot(world.root, b"clone%d" % world.index, ROOT, scope=Scope.TASK)).first
+    if (yield e.HoldSnapshot(world.volume, number, "clone", False, ROOT)).errno:
+        return
+    view = SnapshotView(world.txn, catalog.known(world.txn, world.volume, number))
+    tops = [one for _, one in walk(view, reads.getattr(view, world.root), inode_flags.TRASH)]
+    top = draw.choice([one for one in tops if one.allocated or one.nlink > 1])
+    pieces, used = list(clone_walk.pieces(view, top, ROOT))[:12], 0
+    world.seq += 1
+    for at in range(0, len(pieces), 3):
+        grown = yield e.GrowClone(world.session, world.seq, world.volume, len(pieces), used, tuple(pieces[at : at + 3]))
+        if grown.errno:  # random operations reach the copy too
+            break
+        used = grown.count
+    if draw.random() < 0.8:
+        yield e.Clone(top.ino, *run.place(), ROOT)
+    yield e.DropClone(world.session, world.seq)
+    yield e.HoldSnapshot(world.volume, number, "clone", True, ROOT)
+    yield e.DeleteSnapshot(world.volume, number, ROOT)
+
+
+def mount(run: Run) -> Job:
+    world = run.world
+    known = [catalog.known(world.txn, world.volume, number) for number in run.copies]
+    opened = yield e.OpenSession(world.volume, run.random.choice([*map(namespace.root_of, known), world.root]), b"", "")
+    yield e.CloseSession(opened.first, False)
+
+
+def unnamed_file(run: Run) -> Job:
+    if (inode := (yield e.TmpFile(run.place()[0], 0o644, 0, ROOT)).inode) is not None:
+        yield e.CommitSlices(inode.ino, (e.NewSlice(0, 0, next(run.slices), 20, 0, 20),), 0, False)
+        yield e.Link(inode.ino, *run.place(), ROOT)
+
+
+def other_volume(run: Run) -> Job:
+    """An empty one, or one that is loaded from a dump."""
+    if run.random.random() < 0.5:
+        volume = (yield e.CreateVolume("other", "{}", 0, 0, 0o755)).first
+    else:
+        dump = Loader(run.world.txn, dumped(run.world.txn), "other")
+        volume = (yield dump.first_op()).first
+        for number, frame in enumerate(dump.batches):
+            yield log_format.load_nodes(volume, number, frame.message)
+        assert not (yield e.FinishLoad(volume, dump.end.batches, dump.end.nodes)).errno
+    while (yield e.DestroyVolume(volume, 30)).count:
+        pass
+
+
+class Jobs:
+    """Runs at most one job of each kind."""
+
+    def __init__(self, run: Run) -> None:
+        self.run = run
+        self.running: dict[Callable[[Run], Job], tuple[Job, e.Op]] = {}
+
+    def step(self, *, may_start: bool = True) -> None:
+        for kind, share in ((clone, 0.1), (mount, 0.03), (unnamed_file, 0.05), (other_volume, 0.015)):
+            if may_start and kind not in self.running and self.run.random.random() < share:
+                job = kind(self.run)
+                self.running[kind] = job, next(job)
+        due = [(kind, *self.running.pop(kind)) for kind in [*self.running] if self.run.random.random() < 0.6]
+        for (kind, job, _), result in zip(due, self.run.step(*[op for _, _, op in due]), strict=True):
+            with contextlib.suppress(StopIteration):
+                self.running[kind] = job, job.send(result)
+
+
+def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
     print("seed", seed)
     one = Run(seed)
+    jobs, world = Jobs(one), one.world
     for count in range(1, steps + 1):
-        one.step()
+        jobs.step()
         if count % 10 == 0:
             one.compare()
-        if count % (50 if steps <= 200 else 5) == 0:
-            assert invariants.check(one.world.txn) == []
+        if count % 50 == 0:
+            assert invariants.check(world.txn) == []
+            one.require_each_slice_used_or_queued()
+    while jobs.running:
+        jobs.step(may_start=False)
     one.sweep()
     one.compare()
     one.require_diff_finds_changes()
     one.require_repair_keeps_all()
     if is_exact:
         one.require_nothing_else_kept()
-    for number in one.random.sample(sorted(one.copies), len(one.copies)):
-        assert not one.world.serve(e.DeleteSnapshot(one.world.volume, number, ROOT)).errno
-        del one.copies[number]
-        one.sweep()
-        one.compare()
-    assert not [key for key in one.world.txn.data if key[0] in OF_SNAPSHOTS]
-    assert invariants.check(one.world.txn) == []
+    if seed % 4:  # otherwise they end with the volume
+        for number in one.random.sample(sorted(one.copies), len(one.copies)):
+            assert not one.apply(e.DeleteSnapshot(world.volume, number, ROOT))[0].errno
+            one.sweep()
+            one.compare()
+        assert not [key for key in world.txn.data if key[0] in OF_SNAPSHOTS]
+        assert invariants.check(world.txn) == []
+        one.require_each_slice_used_or_queued()
+    while one.apply(e.DestroyVolume(world.volume, 20))[0].count:
+        pass
+    assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META, keys.DOOMED}
+    one.require_each_slice_used_or_queued()
     return one.done
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_each_snapshot_equals_a_copy_of_its_moment(seed: int) -> None:
-    done = run(seed, 200)
-    assert min(done["CreateSnapshot"], done["DeleteSnapshot"], done["Rename"], done["Link"], done["CommitSlices"]) > 0
+def test_each_snapshot_equals_a_copy_of_its_moment_whatever_the_operation() -> None:
+    done = sum([run(seed, 150) for seed in range(4)], Counter[type]())
+    assert machine.OPS.keys() - done.keys() == OF_CLUSTER, "these never succeeded; add new operations to Run.change or to Jobs"
 
 
 @pytest.mark.parametrize("limit", ["history.SPANS_MAX", "preserving._REACH", "preserving._PARENTS_MAX"])
 def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"keelfs.core.snapshots.{limit}", 1)
-    run(5, 200, is_exact=False)
+    run(5, 150, is_exact=False)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(10))
+def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a file with names in thousands of directories gives Recharge any work. Here two are enough."""
+    climb = ancestors.climb
+    monkeypatch.setattr(ancestors, "climb", lambda starts, parent_of, *reach: climb(starts, parent_of, *reach or [1]))
+    run(seed, 500)
 
 
 @pytest.mark.soak
