@@ -152,9 +152,3 @@ def time_text(ns: int) -> str:
 def second_text(seconds: int) -> str:
     """As `time_text`, for whole seconds since the epoch."""
     return time_text(seconds * 10**9).replace(".000000000", "")
-
-
-def advise_fsck(saved: str, url: str) -> None:
-    """Warn that metadata which was loaded from a `saved` ("backup", "dump") may refer to objects that are gone."""
-    say(f"file data was not checked: data that was deleted, overwritten or compacted after the {saved} may be gone (EIO)")
-    say(f"list the affected files with: {command('fsck', url)}")

@@ -182,7 +182,7 @@ def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
             after = pairs[-1][0]
             for key, value in pairs:
                 if of_key(txn, key, value) not in kept:
-                    if chunk := value if prefix == keys.CHUNK else history.saved_chunk(key, value):
+                    if chunk := history.chunk_of(key, value):
                         _drop_slices(txn, chunk)
                     txn.delete(key)
             yield

@@ -47,12 +47,10 @@ def pieces(view: View, *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUs
     wanted = Chosen(view, at.store.only if at is not None and at.store is not None else ())
     ino = volume = 0
     for key, value in chain(view.scan(keys.CHUNK), view.scan(keys.VERSION)):
-        is_live = key[:1] == keys.CHUNK
-        chunk = value if is_live else history.saved_chunk(key, value) or extents.EMPTY
-        found = [one for one in extents.slices(chunk) if not one.inline]
+        found = [one for one in extents.slices(history.chunk_of(key, value) or extents.EMPTY) if not one.inline]
         piece.used.extend([one.slice for one in found])
         if copies and found:
-            if not is_live:  # the file may have been in a chosen directory, wherever it is now
+            if key[:1] == keys.VERSION:  # the file may have been in a chosen directory, wherever it is now
                 volume = history.decode_saved(value).volume
                 volume = 0 if wanted.part(volume) is Part.NONE else volume
             elif keys.number_at(key) != ino:

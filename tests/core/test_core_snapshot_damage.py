@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 from test_core_snapshot_machine import Run
 
+from keelfs.core import codec, invariants, keys
 from keelfs.core import entry as e
-from keelfs.core import invariants, keys
 from keelfs.core.data import extents
+from keelfs.core.model import KeyChange
 from keelfs.core.repair import plan, steps
 from keelfs.core.snapshots import catalog, history
 from keelfs.metaserver.replica import slices_in_use
@@ -46,7 +47,8 @@ def test_a_repair_leaves_only_whole_snapshots(kind: bytes, value: bytes | None) 
 def test_a_repair_does_not_let_earlier_changes_of_its_entry_into_the_accounts_of_a_snapshot() -> None:
     run = Run(0)
     run.apply(e.CreateSnapshot(run.world.root, b"empty", e.ROOT))
-    results = run.apply(e.MkDir(run.world.root, b"later", 0o755, 0, e.ROOT), run.rewrite())
+    raised = KeyChange(keys.NEXT_SLICE, b"", codec.encode_counter(1 << 20))
+    results = run.apply(e.MkDir(run.world.root, b"later", 0o755, 0, e.ROOT), e.Repair((raised,)))
     assert [one.errno for one in results] == [0, 0]
     run.compare()
 
@@ -56,7 +58,7 @@ def test_gc_and_copies_of_the_store_get_the_slices_that_only_snapshots_keep() ->
     txn, only_saved = run.world.txn, set[int]()
     for _ in range(2000):
         run.step()
-        saved = [chunk for pair in txn.scan(keys.VERSION) if (chunk := history.saved_chunk(*pair))]
+        saved = [chunk for pair in txn.scan(keys.VERSION) if (chunk := history.chunk_of(*pair))]
         live = {one.slice for _, chunk in txn.scan(keys.CHUNK) for one in extents.slices(chunk)}
         if only_saved := {one.slice for chunk in saved for one in extents.slices(chunk) if not one.inline} - live:
             break

@@ -250,8 +250,7 @@ class Run:
 
     def require_each_slice_used_or_queued(self) -> None:
         """Nothing else would ever delete its objects."""
-        chunks = [value for _, value in self.world.txn.scan(keys.CHUNK)]
-        chunks += [chunk for pair in self.world.txn.scan(keys.VERSION) if (chunk := history.saved_chunk(*pair))]
+        chunks = [chunk for pair in self.world.txn.data.items() if (chunk := history.chunk_of(*pair))]
         used = {one.slice for chunk in chunks for one in extents.slices(chunk)}
         assert self.written - used == self.written & {*map(keys.number_at, self.queued)}
 
@@ -260,7 +259,7 @@ class Run:
         needed = {(plain.ino, index, extents.encode(row)) for one in self.copies.values() for plain, contents, _ in one.values()
                   if plain.is_reg for index, row in contents[0].items()}  # fmt: skip
         for key, value in self.world.txn.scan(keys.VERSION):
-            if (chunk := history.saved_chunk(key, value)) and extents.slices(chunk):
+            if (chunk := history.chunk_of(key, value)) and extents.slices(chunk):
                 assert (keys.number_at(key), keys.short_at(key, 10), chunk) in needed
 
     def require_repair_keeps_all(self) -> None:

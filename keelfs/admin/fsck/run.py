@@ -207,10 +207,10 @@ def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findi
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
     """All files that use each of these slices."""
     found: dict[int, dict[int, None]] = {number: {} for number in slices}
-    for ino, value in state.all_chunks():
+    for key, value in state.all_chunks():
         for one in extents.slices(value):
             if one.slice in found:
-                found[one.slice][ino] = None
+                found[one.slice][keys.number_at(key)] = None
     return {number: list(files) for number, files in found.items()}
 
 

@@ -112,7 +112,7 @@ class LiveCluster:
             with open_image(file) as reader:
                 for run in state_stream.decode(reader.chunks()):
                     for key, value in run:
-                        if chunk := value if key[:1] == keys.CHUNK else history.saved_chunk(key, value):
+                        if chunk := history.chunk_of(key, value):
                             found.update(one.slice for one in extents.slices(chunk) if one.slice in slices)
         return found
 

@@ -17,7 +17,6 @@ from keelfs.core.invariants.numbers import above
 from keelfs.core.invariants.sorting import Sorted
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
-from keelfs.core.snapshots import history
 
 _INLINE = 1 << 31
 _KIND = (1 << 32) - 1
@@ -38,7 +37,7 @@ class Use(NamedTuple):
 def check(state: State) -> Iterator[Violation]:
     held = Sorted(20)
     yield from _chunks(state, held)
-    yield from _saved_chunks(state, held)
+    yield from _hold_all(held, state.saved_chunks())
     yield from _slices(state, held)
 
 
@@ -55,18 +54,14 @@ def uses(held: Sorted) -> Iterator[Use]:
 def held_slices(state: State) -> Sorted:
     """Which chunks hold which slices, for `uses`."""
     held = Sorted(20)
-    for key, value in state.pairs(keys.CHUNK):
-        for _ in _hold(held, keys.number_at(key), keys.short_at(key, 9), extents.decode(value)):
-            pass  # `check` reports the violations
-    for _ in _saved_chunks(state, held):
-        pass
+    for _ in _hold_all(held, state.all_chunks()):
+        pass  # `check` reports the violations
     return held
 
 
-def _saved_chunks(state: State, held: Sorted) -> Iterator[Violation]:
-    for key, value in state.pairs(keys.VERSION):
-        if chunk := history.saved_chunk(key, value):
-            yield from _hold(held, keys.number_at(key), keys.short_at(key, 10), extents.decode(chunk))
+def _hold_all(held: Sorted, chunks: Iterator[tuple[bytes, bytes]]) -> Iterator[Violation]:
+    for key, value in chunks:
+        yield from _hold(held, keys.number_at(key), keys.short_at(key, 9), extents.decode(value))
 
 
 def _chunks(state: State, held: Sorted) -> Iterator[Violation]:

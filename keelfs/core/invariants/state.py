@@ -78,15 +78,16 @@ class State:
         for key, value in self.pairs(keys.INODE):
             yield codec.decode_inode(keys.number_at(key), value)
 
-    def all_chunks(self) -> Iterator[tuple[int, bytes]]:
-        """The file and extents of every owner of slices: the live chunks, then those that snapshots keep."""
-        yield from ((keys.number_at(key), value) for key, value in self.pairs(keys.CHUNK))
+    def all_chunks(self) -> Iterator[tuple[bytes, bytes]]:
+        """The key and extents of every owner of slices: the live chunks, then those that snapshots keep."""
+        yield from self.pairs(keys.CHUNK)
         yield from self.saved_chunks()
 
-    def saved_chunks(self) -> Iterator[tuple[int, bytes]]:
+    def saved_chunks(self) -> Iterator[tuple[bytes, bytes]]:
+        """Each with the key that it had while it was live."""
         for key, value in self.pairs(keys.VERSION):
-            if chunk := history.saved_chunk(key, value):
-                yield keys.number_at(key), chunk
+            if chunk := history.chunk_of(key, value):
+                yield keys.of_version(key)[0], chunk
 
     def saved_inodes(self) -> Iterator[Inode]:
         """The versions of inodes that snapshots keep."""

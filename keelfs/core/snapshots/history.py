@@ -101,8 +101,10 @@ def saved_value(value: bytes) -> bytes | None:
     return decode_saved(value).value
 
 
-def saved_chunk(key: bytes, value: bytes) -> bytes | None:
-    """The extents, if this pair of the state is the saved version of a chunk that existed. It owns their slices."""
+def chunk_of(key: bytes, value: bytes) -> bytes | None:
+    """The extents, if this pair of the state owns slices: a live chunk, or the saved version of one that existed."""
+    if key[:1] == keys.CHUNK:
+        return value
     return decode_saved(value).value if key[:1] == keys.VERSION and key[9:10] == keys.CHUNK else None
 
 

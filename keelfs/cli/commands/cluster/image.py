@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import advise_fsck, command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.console import command, emit_fields, emit_json, say, size_text, time_text
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, settings_given
@@ -84,4 +84,5 @@ def restore(file: FileArgument, data: DataOption, at: Group[NodeAddresses], acce
         f"{data} is node {at.name}, the first of a new cluster with everything up to index {header.index}; start it with: "
         f"{command('server', '--data', data)}"
     )
-    advise_fsck("state image", "URL")
+    say("file data was not checked: data that was deleted, overwritten or compacted after the state image may be gone (EIO)")
+    say(f"list the affected files with: {command('fsck', 'URL')}")
