@@ -71,9 +71,10 @@ async def restore(meta: MetaClient, cred: pb.Cred, wanted: Wanted) -> Restored:
     root = await tree.getattr(snapshot.root)
     ways = [await tree.way(root, names) for names in files]  # a wrong name must fail before anything changes
     if wanted.to is not None:
-        if not (to := _names(wanted.to)):
+        to = _names(wanted.to)
+        if not to or await tree.lookup(parent := await tree.parent_of(to), to[-1]) is not None:
             raise FsError(errno.EEXIST, "the new place exists; name one that does not")
-        await tree.clone(ways[0][-1], await tree.parent_of(to), to[-1])
+        await tree.clone(ways[0][-1], parent, to[-1])
         return Restored(1, 0, "")
     walk = _Walk(tree, at, catalog.LEFT_OUT[catalog.Scope.BACKUP if snapshot.backup else catalog.Scope.USER])
     for names, way in zip(files, ways, strict=True):

@@ -32,6 +32,11 @@ def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
     with pytest.raises(ClientError, match="job") as held:
         snapshot.delete(data, "v1")
     assert held.value.errno == errno.EBUSY
+    with pytest.raises(ClientError, match="no hold keep; its holds: job"):
+        snapshot.release(data, "v1")
+    with pytest.raises((ClientError, OSError), match="keelfs snapshot list"):
+        keelfs.connect(f"{data}@v9")
+    snapshot.release(data, "v1", "job")
     volume.release_snapshot("data", "v1", "job")
     volume.delete_snapshot("data", "v1")
     capsys.readouterr()

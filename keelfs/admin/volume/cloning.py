@@ -18,7 +18,7 @@ from typing import Final
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import MetaClient, own_cred
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import SCHEME, VolumeUrl
@@ -84,7 +84,7 @@ async def clone(source: Place, target: Place, access: Access, on_progress: Calla
     """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
     client = await _connect(source, target, access)
     try:
-        cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+        cred = own_cred()
         ino = await _find(client, cred, source, source.names)
         parent = await _find(client, cred, target, target.names[:-1])
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))

@@ -15,7 +15,7 @@ from keelfs.admin.volume.trash_view import Removed
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import MetaClient, own_cred
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
@@ -62,7 +62,7 @@ class OwnTrash:
         self._run = runner.run
         self._client = client
         self._top = top
-        self._cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+        self._cred = own_cred()
         self._paths: dict[int, bytes | None] = {client.root: top + b"/" * bool(top)}
         self._names: dict[int, dict[int, bytes]] = {}  # directory -> its subdirectories
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import asdict, replace
 from typing import Annotated, TypeVar
 
@@ -19,7 +20,6 @@ from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client import snapshot_diff
 from keelfs.client.snapshots import Snapshot, Snapshots
 from keelfs.config.target import settings_for, volume_path
-from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
 
@@ -30,26 +30,34 @@ _NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name of 
 _HoldArgument = Annotated[str, typer.Argument(metavar="HOLD", help="The name of the hold, such as that of a job.")]
 
 
+@contextlib.contextmanager
+def explained(target: str, doing: str) -> Iterator[None]:
+    """Turn an FsError into a ClientError, in which `doing` follows "cannot"."""
+    try:
+        yield
+    except FsError as error:
+        code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
+        why = error.detail or os.strerror(error.errno)
+        raise ClientError(f"cannot {doing} of {target}: {why}", exit_code=code, errno=error.errno) from error
+
+
 def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitable[T]]) -> T:
-    """Work on the snapshots at a path or URL as this process's user. `doing` follows "cannot" in a ClientError."""
+    """Work on the snapshots at a path or URL as this process's user. Raises ClientError."""
     from keelfs.admin.volume.own_trash import attach_nearest  # slow to import
+    from keelfs.client.session.meta_client import own_cred
 
     url, path = volume_path(target)
     path = path.strip(b"/")
-    cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
 
     async def run() -> T:
         meta, top = await attach_nearest(replace(url, subdir=path), settings_for(target).access(url.addresses), "snapshot")
         try:
-            return await work(Snapshots(meta, cred, b"/" + path, meta.root if top == path else 0))
-        except FsError as error:
-            code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
-            why = error.detail or os.strerror(error.errno)
-            raise ClientError(f"cannot {doing} of {target}: {why}", exit_code=code, errno=error.errno) from error
+            return await work(Snapshots(meta, own_cred(), b"/" + path, meta.root if top == path else 0))
         finally:
             await meta.close()
 
-    return asyncio.run(run())
+    with explained(target, doing):
+        return asyncio.run(run())
 
 
 def create(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:
@@ -102,7 +110,13 @@ def hold(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep
 
 def release(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep", as_json: JsonOption = False) -> None:
     """Remove a hold from a snapshot."""
-    with_snapshots(target, f"release the snapshot {name}", lambda at: at.hold(os.fsencode(name), label, release=True))
+
+    async def work(at: Snapshots) -> None:
+        if label not in (holds := (await at.find(os.fsencode(name))).holds):
+            raise FsError(errno.ENOENT, f"it has no hold {label}; its holds: {', '.join(holds) or 'none'}")
+        await at.hold(os.fsencode(name), label, release=True)
+
+    with_snapshots(target, f"release the snapshot {name}", work)
     _tell(target, name, f"has no hold {label}", as_json)
 
 

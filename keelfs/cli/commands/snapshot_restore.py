@@ -12,14 +12,13 @@ import typer
 
 from keelfs.admin.volume.own_trash import attach_nearest
 from keelfs.base.console import emit_json, say
-from keelfs.base.errors import ClientError, FsError
-from keelfs.base.exit_codes import ExitCode
+from keelfs.base.errors import FsError
 from keelfs.cli.commands.shared_options import JsonOption
-from keelfs.cli.commands.snapshot import PathArgument
+from keelfs.cli.commands.snapshot import PathArgument, explained
 from keelfs.client import snapshot_restore
+from keelfs.client.session.meta_client import own_cred
 from keelfs.client.snapshot_restore import Restored, Wanted
 from keelfs.config.target import settings_for, volume_path
-from keelfs.protos import meta_pb2 as pb
 
 
 def restore(
@@ -36,16 +35,8 @@ def restore(
     """Put files or a whole directory back as a snapshot has them, without copying data.
 
     In place, it also removes what the snapshot lacks. Before it replaces or removes anything, it creates another snapshot."""
-    try:
+    with explained(target, f"restore the snapshot {name}"):
         done = asyncio.run(_restore(target, name, files or [], to))
-    except FsError as error:
-        code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
-        why = (
-            f"{to} exists; name a new place" if to and error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
-        )
-        raise ClientError(
-            f"cannot restore the snapshot {name} of {target}: {why}", exit_code=code, errno=error.errno
-        ) from error
     if as_json:
         emit_json(done._asdict())
     elif to is not None:
@@ -63,9 +54,8 @@ async def _restore(target: str, name: str, files: list[str], to: str | None) -> 
     common = replace(url, subdir=os.path.commonpath([path, place]))  # a grant may allow no more
     meta, top = await attach_nearest(common, settings_for(target).access(url.addresses), "snapshot restore")
     try:
-        cred = pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
         below = None if to is None else place[len(top) :]
         wanted = Wanted(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
-        return await snapshot_restore.restore(meta, cred, wanted)
+        return await snapshot_restore.restore(meta, own_cred(), wanted)
     finally:
         await meta.close()

@@ -17,6 +17,7 @@ A response is safe to act on because of this invariant: `Session` forgets a chan
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import Protocol, Self
@@ -39,6 +40,11 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
+
+
+def own_cred() -> pb.Cred:
+    """This process's user, whose permissions the service checks."""
+    return pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
 
 
 class LeaseRouter(Protocol):
