@@ -5,7 +5,8 @@ grant's directory, and they may search every directory on the way (invariant A2)
 are tried: those in directories that the grant's users have entered recently, then as many as one walk reaches.
 
 A snapshot is where its directory is today, and has the permissions of its moment. If the directory was removed, the snapshot
-belongs to the grants that cover its recorded path and owned the directory.
+belongs to the grants that cover its recorded path, owned the directory, and whose own directory was above it then. So the next
+tenant of a path, who gets a new directory, inherits nothing.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class Subtree:
         one = catalog.in_slot(self._txn, self.volume, slot) if slot else None
         if one is None or one.directory != ino or one.scope is not Scope.USER or not self.owns(inode):
             return False
-        if not one.path or components(one.path)[: len(self._path)] != self._path:
+        if self.top not in one.above or not one.path or components(one.path)[: len(self._path)] != self._path:
             return False
         return _is_removed(self._txn, ino)
 

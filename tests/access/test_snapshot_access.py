@@ -136,7 +136,10 @@ async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, a
     assert await stat(await site.mounted("stranger", path=b"home", **USER), inside) == errno.ENOENT
     with pytest.raises(Disconnected):
         await site.client("stranger").peer(subdir=b"home/data@v1")
-    await site.grant("ann", path=b"home/data")
+    successor = await site.mounted("successor", path=b"home/data")
+    assert await stat(successor, inside) == errno.ENOENT
+    assert not (await send(successor, pb.ListSnapshots(ino=successor.root, displaced=b"/home/data"))).snapshots
+    await site.grant("ann", path=b"home")
     ann = await site.client("ann").peer(subdir=b"home/data@v1/inner")
     assert (ann.root, await stat(ann, inside)) == (inside, 0)
     assert "read-only" in ann.attached.grant_json

@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.context import Context, load_for, load_volume
 from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result, ScheduleSnapshots
 from keelfs.core.errors import FsError
@@ -61,7 +62,8 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     times = ctx.wall_ns, ctx.entry_ns
     one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period)
     arrivals = namespace.entries_of(txn, one, inode)
-    catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers))))
+    above = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
+    catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(above)))
     return Result(inode=inode, first=number, arrivals=arrivals)
 
 

@@ -46,7 +46,8 @@ LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: NODUMP, Scope.TASK: 0}
 class Snapshot(NamedTuple):
     """`path`: of the directory from the volume's root, with a leading "/", when the snapshot was created; empty if unknown.
     `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or empty. `holds`:
-    names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space."""
+    names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`: the
+    directories above it then, as deep as grants reach."""
 
     number: int
     volume: int
@@ -60,6 +61,7 @@ class Snapshot(NamedTuple):
     holds: tuple[str, ...] = ()
     payers: tuple[int, ...] = ()
     was_mounted: bool = False  # a session has had its root in it
+    above: tuple[int, ...] = ()
 
     @property
     def version(self) -> int:
@@ -116,12 +118,13 @@ def encode(one: Snapshot) -> bytes:
 def decode(value: bytes) -> Snapshot:
     try:
         one = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
-        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, *one.payers)
+        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, *one.payers, *one.above)
         texts: tuple[object, ...] = (one.name, one.path, one.period, *one.holds)
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
         name, path = (str(text).encode("latin-1") for text in texts[:2])
-        return one._replace(name=name, path=path, scope=Scope(one.scope), holds=tuple(one.holds), payers=tuple(one.payers))
+        holds, payers, above = tuple(one.holds), tuple(one.payers), tuple(one.above)
+        return one._replace(name=name, path=path, scope=Scope(one.scope), holds=holds, payers=payers, above=above)
     except (ValueError, TypeError) as error:
         raise CorruptState(f"not the record of a snapshot: {error}") from error
 
