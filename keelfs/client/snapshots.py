@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import errno
 import os
+from collections import Counter
+from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Final, Protocol
 
 from keelfs.base.errors import FsError
 from keelfs.protos import meta_pb2 as pb
 
-if TYPE_CHECKING:
-    from keelfs.client.session.meta_client import MetaClient
+#: A list counts what deletions free with so many further requests. Each covers some 70 chunks, and takes about 10 ms.
+COUNTS: Final = 500
+
+
+class Requests(Protocol):
+    """The part of MetaClient that snapshots need."""
+
+    @property
+    def root(self) -> int: ...
+    def read(self, request: pb.Request, /) -> Awaitable[pb.Response]: ...
+    def change(self, request: pb.Request, /) -> Awaitable[pb.Response]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +51,7 @@ class Snapshots:
     """Those at `path`, which starts at the volume's root with "/". `ino` is the directory there, or 0 if there is none. Methods
     raise FsError."""
 
-    meta: MetaClient
+    meta: Requests
     cred: pb.Cred
     path: bytes
     ino: int
@@ -50,11 +61,32 @@ class Snapshots:
         create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, cred=self.cred)
         return (await self.meta.change(pb.Request(create_snapshot=create))).first
 
-    async def all(self) -> list[Snapshot]:
-        """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first."""
+    async def all(self, counts: int = COUNTS) -> list[Snapshot]:
+        """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first.
+        `counts`: see COUNTS."""
         own = await self._list(b"", b"")
         found = {one.number: one for one in (*await self._list(self.path, b""), *own)}
+        for one in sorted(found.values(), key=lambda one: one.kept_bytes):  # a large one must not leave all others uncounted
+            counts -= await self._count_on(one, counts)
         return [_described(found[number]) for number in sorted(found)]
+
+    async def _count_on(self, one: pb.SnapshotInfo, most: int) -> int:
+        """Add to `one.frees` with at most so many requests. Returns how many it made."""
+        dropped, made = Counter({shared.slice: shared.dropped for shared in one.shared}), 0
+        while one.frees_next and made < most:
+            made += 1
+            asked = pb.ListSnapshots(ino=self.ino or self.meta.root, displaced=one.path, after=one.number + 1, cred=self.cred)
+            asked.frees_after = one.frees_next
+            parts = (await self.meta.read(pb.Request(list_snapshots=asked))).snapshots
+            if not parts or parts[0].number != one.number:  # deleted meanwhile
+                break
+            one.frees, one.frees_next = one.frees + parts[0].frees, parts[0].frees_next
+            for shared in parts[0].shared:
+                dropped[shared.slice] += shared.dropped
+                if dropped[shared.slice] >= shared.owners:
+                    one.frees += shared.size
+                    del dropped[shared.slice]
+        return made
 
     async def delete(self, name: bytes) -> None:
         delete = pb.DeleteSnapshot(number=await self.number_of(name), cred=self.cred)
@@ -105,4 +137,4 @@ class Snapshots:
 def _described(one: pb.SnapshotInfo) -> Snapshot:
     tree, space = (one.size, one.files, one.directories), (one.kept_bytes, one.kept_inodes, one.frees)
     name, path = os.fsdecode(one.name), os.fsdecode(one.path)
-    return Snapshot(name, one.created_ns, *tree, *space, one.frees_more, tuple(one.holds), one.period, one.backup, path)
+    return Snapshot(name, one.created_ns, *tree, *space, bool(one.frees_next), tuple(one.holds), one.period, one.backup, path)

@@ -8,6 +8,7 @@ import heapq
 from typing import Final
 
 from keelfs.core import codec, keys, reads
+from keelfs.core.data import slices
 from keelfs.core.inode.permission import EXEC, is_owner, require
 from keelfs.core.ops.snapshot import leads_to
 from keelfs.core.snapshots import catalog, namespace, removal, schedule
@@ -21,6 +22,7 @@ from keelfs.protos import meta_pb2 as pb
 #: A page ends after about this many reads of the state. Counting what one snapshot frees may take as many again.
 WORK: Final = 1500
 _SNAPSHOT_WORK: Final = 10
+_KEY_MAX: Final = 64
 
 
 def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Response) -> None:
@@ -50,10 +52,10 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
         one = catalog.known(txn, volume, number)
         work += _SNAPSHOT_WORK + one.path.count(b"/")
         if m.name in (b"", one.name) and (not m.displaced or is_displaced(one)):
-            work += _describe(txn, one, response.snapshots.add(), 0 if m.name else WORK)
+            work += _describe(txn, one, response.snapshots.add(), m.frees_after, WORK if m.frees_after or not m.name else 0)
             if not m.displaced:  # where it was then may be outside the grant
                 response.snapshots[-1].path = b""
-        if work >= WORK:
+        if work >= WORK or m.frees_after:
             response.first = number
             return
     response.eof = True
@@ -64,7 +66,7 @@ def _is_within(path: bytes, top: bytes) -> bool:
     return not top or (path.strip(b"/") + b"/").startswith(top + b"/")
 
 
-def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, limit: int) -> int:
+def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, after: bytes, limit: int) -> int:
     """Returns the work done."""
     info.number, info.name, info.path, info.created_ns = one.number, one.name, one.path, one.created_ns
     info.period, info.backup, info.root = one.period, one.scope is Scope.BACKUP, namespace.root_of(one)
@@ -73,5 +75,10 @@ def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, limit: int) ->
         account = codec.decode_account(value)
         info.size, info.files, info.directories = account.bytes, account.files, account.dirs
     info.kept_bytes, info.kept_inodes = catalog.space(txn, one.volume, one.number)
-    info.frees, info.frees_more, work = removal.would_free(txn, one.number, limit)
+    dropped, info.frees_next, work = removal.would_drop(txn, one.number, after[: _KEY_MAX], limit)
+    for held, count in dropped.items():
+        if count >= (owners := slices.further_owners(txn, held.slice) + 1):
+            info.frees += held.size
+        elif after or info.frees_next:
+            info.shared.add(slice=held.slice, size=held.size, dropped=count, owners=owners)
     return work

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from core_world import World
 
+from keelfs.client.snapshots import Snapshots
 from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.access.grant import Grant, Role
@@ -22,7 +23,7 @@ def listed(world: World, asked: pb.ListSnapshots) -> list[tuple[bytes, int, bool
         asked.after, page = page.first, pb.Response()
         snapshot_list.page(world.txn, None, asked, page)
         found += page.snapshots
-    return [(one.name, one.frees, one.frees_more) for one in found]
+    return [(one.name, one.frees, bool(one.frees_next)) for one in found]
 
 
 def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,3 +73,31 @@ def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory() -> None
 
     assert seen(()) == [b"a"]
     assert seen((7,)) == []
+
+
+async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World('{"trash_days": 0}')
+    first = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    for number, name in enumerate((b"alone", b"shared", b"needed")):
+        world.do(e.Create(world.root, name, 0o644, 0, True, ROOT))
+        file, size = reads.lookup(world.txn, world.root, name).ino, 100 << number
+        world.do(e.CommitSlices(file, (e.NewSlice(0, 0, first + number, size, 0, size, b""),), 0, False))
+        if number:
+            world.do(e.Create(world.root, name + b"2", 0o644, 0, True, ROOT))
+            world.do(e.CopyRange(file, 0, reads.lookup(world.txn, world.root, name + b"2").ino, 0, size))
+    world.do(e.CreateSnapshot(world.root, b"a", ROOT))
+    for name in (b"alone", b"shared", b"shared2", b"needed"):
+        world.do(e.SetAttr(reads.lookup(world.txn, world.root, name).ino, e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT))
+
+    class Served:
+        root = world.root
+
+        async def read(self, request: pb.Request) -> pb.Response:
+            snapshot_list.page(world.txn, None, request.list_snapshots, page := pb.Response())
+            return page
+
+        change = read
+
+    monkeypatch.setattr(snapshot_list, "WORK", 5)
+    at = Snapshots(Served(), pb.Cred(), b"/", world.root)
+    assert [(one.frees, one.frees_more) for one in (*await at.all(), *await at.all(1))] == [(300, False), (100, True)]

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import asdict, replace
@@ -18,7 +19,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client import snapshot_diff
-from keelfs.client.snapshots import Snapshot, Snapshots
+from keelfs.client.snapshots import COUNTS, Snapshot, Snapshots
 from keelfs.config.target import settings_for, volume_path
 
 T = TypeVar("T")
@@ -66,9 +67,13 @@ def create(target: PathArgument, name: _NameArgument, as_json: JsonOption = Fals
     _tell(target, name, f"is created; read it in {os.path.join(target, '.snapshots', name)}", as_json)
 
 
-def list_snapshots(target: PathArgument = ".", as_json: JsonOption = False) -> None:
+def list_snapshots(
+    target: PathArgument = ".",
+    exact: Annotated[bool, typer.Option("--exact", help="Count all that deleting frees, however long it takes.")] = False,
+    as_json: JsonOption = False,
+) -> None:
     """List the snapshots of a directory, and those of removed directories below it."""
-    found = with_snapshots(target, "list the snapshots", Snapshots.all)
+    found = with_snapshots(target, "list the snapshots", lambda at: at.all(sys.maxsize if exact else COUNTS))
     if as_json:
         emit_json([asdict(one) for one in found])
     else:

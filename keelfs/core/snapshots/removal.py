@@ -56,26 +56,23 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
     return Result(first=removal.queued, count=max(done, 1))
 
 
-def would_free(txn: ReadTxn, number: int, limit: int) -> tuple[int, bool, int]:
-    """The bytes of the slices that deleting a snapshot would free; whether there may be more, because counting has stopped
-    after about `limit` reads; and the reads made."""
-    dropped, work, is_partial = Counter[extents.Held](), 0, False
-    for noted, _ in txn.scan(keys.changed(number, keys.CHUNK)):
-        if is_partial := work >= limit:
-            break
-        key = noted[len(keys.changes(number)) :]
+def would_drop(txn: ReadTxn, number: int, after: bytes, limit: int) -> tuple[Counter[extents.Held], bytes, int]:
+    """How many owners each slice would lose if a snapshot were deleted, by its chunks after the key `after`. It stops after
+    about `limit` reads. Also returns the next `after`, which is empty at the end, and the reads made."""
+    dropped, work, prefix = Counter[extents.Held](), 0, keys.changes(number)
+    for noted, _ in txn.scan(keys.changed(number, keys.CHUNK), prefix + after if after else b""):
+        if work >= limit:
+            return dropped, after or keys.CHUNK, work
+        key = after = noted[len(prefix) :]
         found, saved = history.find(txn, keys.number_at(key)), txn.get(keys.version(key, number))
         older = _older(txn, found, number)
         work += 10 * (1 + len(found.spans if found else ()))  # a search takes as long as ten reads
         read = history.version_for(txn, key, older[-1]) if older else None
         if saved is not None and (read is None or read[0] != number) and (chunk := history.decode_saved(saved).value):
             held = extents.slices(chunk)
-            dropped.update(held[:limit])
+            dropped.update(held)
             work += len(held)
-            if is_partial := len(held) > limit:
-                break
-    freed = [one.size for one, owners in dropped.items() if owners > slices.further_owners(txn, one.slice)]
-    return sum(freed), is_partial, work
+    return dropped, b"", work
 
 
 def _older(txn: ReadTxn, found: History | None, number: int) -> list[int]:
