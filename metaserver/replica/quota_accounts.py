@@ -81,6 +81,10 @@ def described(txn: ReadTxn, volume: Volume, one: Account, now_ns: int, path: byt
         dirs=held.dirs,
         inherited=held.inherited,
     )
+    if one.kind == ops.QUOTA_DIRECTORY:
+        budget = budgets.of_account(txn, keys.tree(one.number))
+        told.kept_bytes, told.kept_inodes = budget.other
+        told.kept_bytes_charged, told.kept_inodes_charged = budgets.overhang(budget, limits) if limits else budgets.NOTHING
     if limits is not None:
         told.limits.CopyFrom(admin_pb2.Limits(**limits._asdict()))
         key = keys.owner(volume.id, _OWNERS[one.kind], one.number) if one.kind else keys.tree(one.number)

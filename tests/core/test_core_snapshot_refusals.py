@@ -8,11 +8,12 @@ import pytest
 from core_world import World
 
 from keelfs.core import entry as e
-from keelfs.core import invariants
+from keelfs.core import invariants, reads
 from keelfs.core.entry import ROOT
 from keelfs.core.model import Limits
 from keelfs.core.ops import snapshot, sweep
 from keelfs.core.tree import inode_removal
+from keelfs.metaserver.replica import quota_accounts
 
 
 def test_names_numbers_and_holds_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,12 +55,36 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
     assert refusals == [0] * 8 + [errno.EDQUOT] * 4  # the file, four versions in the budget, and three in the quota
     assert invariants.check(world.txn) == []
     more = e.CommitSlices(file.ino, (e.NewSlice(1, 0, first + 50, size, 0, size, b""),), 0, False)
-    assert world.apply(e.Item(world.session, 0, 0, more))[0].errno == errno.EDQUOT
+    (refused,) = world.apply(e.Item(world.session, 0, 0, more))
+    assert refused.errno == errno.EDQUOT
+    assert all(f"snapshots and removed open files keep {8 * size} bytes" in one.detail for one in (refused, created))
+    volume = reads.volume(world.txn, world.volume)
+    told = quota_accounts.described(world.txn, volume, quota_accounts.account(world.txn, volume, 0, top.ino), 0, b"")
+    assert (told.kept_bytes, told.kept_bytes_charged) == (8 * size, 4 * size)
     for number in numbers:
         world.do(e.DeleteSnapshot(world.volume, number, ROOT))
     while sweep.has_work(world.txn, world.volume, world.now_ns):
         world.serve(e.Sweep(world.volume, 100, (), 1 << 62))
     assert not world.apply(e.Item(world.session, 0, 0, more))[0].errno
+
+
+def test_a_capacity_bounds_what_snapshots_keep() -> None:
+    size = 1 << 20
+    world = World(f'{{"capacity_bytes": {2 * size}}}')
+    top = world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).inode
+    assert top is not None
+    file = world.do(e.Create(top.ino, b"f", 0o644, 0, True, ROOT)).inode
+    assert file is not None
+    first, created = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first, []
+    for turn in range(5):
+        world.do(e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False))
+        created.append(world.do(e.CreateSnapshot(top.ino, b"%d" % turn, ROOT)))
+    assert [one.errno for one in created] == [0] * 3 + [errno.EDQUOT] * 2
+    assert invariants.check(world.txn) == []
+    world.do(e.DeleteSnapshot(world.volume, created[0].first, ROOT))
+    while sweep.has_work(world.txn, world.volume, world.now_ns):
+        world.serve(e.Sweep(world.volume, 100, (), 1 << 62))
+    assert not world.do(e.CreateSnapshot(top.ino, b"again", ROOT)).errno
 
 
 def test_steps_of_removal_are_smaller_while_they_save_for_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,6 +29,7 @@ QUOTA = {
     "dirs": int,
     "limits": dict | None,
     "trash": dict | None,
+    "kept": dict,
     "inherited": bool,
     "soft_exceeded_since_ns": int | None,
     "grace_left_s": int | None,

@@ -59,6 +59,7 @@ def _number(text: str, look_up: Callable[[str], int], what: str) -> int:
 
 
 _TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
+_KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 
 
 def _account(target: str, whose: Whose) -> admin_pb2.QuotaRequest:
@@ -89,6 +90,7 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "dirs": quota.dirs,
         "limits": {field.name: getattr(limits, field.name) for field in limits.DESCRIPTOR.fields} if limits else None,
         "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
+        "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT},
         "inherited": quota.inherited,
         "soft_exceeded_since_ns": quota.since_ns or None,
         "grace_left_s": quota.grace_left_s if quota.since_ns else None,
@@ -137,6 +139,15 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
     emit_table(
         "", ("whose", "used", "limit", "use", "soft", "inodes", "limit", "use", "soft", "grace", "trash", "budget"), rows
     )
+    if kept := [one for one in quotas if one.kept_bytes or one.kept_inodes]:
+        emit_table(
+            "",
+            ("snapshots and removed open files of", "keep", "count as used", "inodes", "count as used"),
+            (
+                (name_of(one), size_text(one.kept_bytes), size_text(one.kept_bytes_charged), one.kept_inodes, one.kept_inodes_charged)
+                for one in kept
+            ),
+        )
 
 
 def set_quota(

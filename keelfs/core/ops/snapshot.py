@@ -19,11 +19,13 @@ from keelfs.core.context import Context, load_for, load_volume
 from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result, ScheduleSnapshots
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import is_owner
+from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Inode
 from keelfs.core.naming import MAKE, require_name
 from keelfs.core.snapshots import catalog, namespace, schedule
 from keelfs.core.snapshots.catalog import ANYWHERE, SLOTS, Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.space import budgets
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -50,13 +52,9 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
     if scope is Scope.USER:
         _require_room(txn, inode)
-    payers = ctx.accounting.limited_above(inode.volume, inode.ino) if scope is Scope.USER else ()
-    for payer in payers:
-        if ctx.accounting.is_overdrawn(payer):  # overwriting is never refused, so further snapshots could keep any amount
-            why = f"snapshots and removed files exceed the quota of directory {keys.number_at(payer)}; delete a snapshot"
-            raise FsError(errno.EDQUOT, why)
     if scope is not Scope.TASK and not namespace.is_live(inode_creation.counter(txn, keys.NEXT_INO)):
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
+    payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
@@ -152,6 +150,20 @@ def _require_room(txn: ReadTxn, inode: Inode) -> None:
     for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
         if catalog.head(txn, inode.volume, number).shown >= most:
             raise FsError(errno.EDQUOT, f"a {what} has at most {most} snapshots; delete one")
+
+
+def _payers(txn: ReadTxn, ctx: Context, inode: Inode, root: int) -> tuple[bytes, ...]:
+    """The accounts that pay for a new snapshot. EDQUOT if one is overdrawn: overwriting is never refused, so further snapshots
+    could keep any amount. The root pays for a volume with a capacity, whose snapshots may keep as much again."""
+    payers, top = ctx.accounting.limited_above(inode.volume, inode.ino), keys.tree(root)
+    capacity = ledger(txn, inode.volume).settings.capacity
+    overdrawn = [(one, f"the quota of directory {keys.number_at(one)}") for one in payers if ctx.accounting.is_overdrawn(one)]
+    if any(budgets.excess(budgets.of_account(txn, top).other, capacity)):
+        overdrawn.append((top, "the volume's capacity"))
+    for payer, limit in overdrawn:
+        kept = budgets.kept_text(budgets.of_account(txn, payer))
+        raise FsError(errno.EDQUOT, f"{kept}, and so exceed {limit}; delete a snapshot, or raise the limit")
+    return (*payers, top) if any(capacity) and top not in payers else payers
 
 
 def _free_slot(txn: ReadTxn, volume: int) -> int:

@@ -231,10 +231,14 @@ class UsageAccounting:
     def _require_directory(self, number: int, account: _Account, more: Cost, orphans: bool) -> None:
         if not account.parent:  # no other directory holds more
             _require_countable(account, more)
+        note = ""
         if orphans and account.limits is not None and (value := self._txn.get(keys.budget(keys.tree(number)))):
-            size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
+            size, inodes = budgets.overhang(budget := budgets.decode_budget(value), account.limits)
             more = more.plus(Cost(size if more.bytes > 0 else 0, inodes if more.files + more.dirs > 0 else 0))
-        self._require(account, more, keys.TREE, number)
+            # Results are part of the state, so the text of a volume that never had a snapshot must stay that of format 7.
+            if (size or inodes) and self._txn.get(keys.snapshot_head(budget.volume, 0)) is not None:
+                note = f"; {budgets.kept_text(budget)}"
+        self._require(account, more, keys.TREE, number, note)
 
     def require_height(self, ino: int, levels: int) -> None:
         """ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large after
@@ -256,7 +260,7 @@ class UsageAccounting:
         for account, below in reversed(searched):
             account.height, account.changed = max([self._tree(child).height + 1 for child in below], default=0), True
 
-    def _require(self, account: _Account, more: Cost, prefix: bytes, number: int) -> None:
+    def _require(self, account: _Account, more: Cost, prefix: bytes, number: int, note: str = "") -> None:
         limits = account.limits
         if limits is None:
             return
@@ -269,9 +273,9 @@ class UsageAccounting:
             (inodes, new_inodes, limits.inodes_max, limits.soft_inodes, "inodes"),
         ):
             if added > 0 and hard and used > hard:
-                raise FsError(errno.EDQUOT, f"{what} {number} may hold {hard} {unit}, it would hold {used}")
+                raise FsError(errno.EDQUOT, f"{what} {number} may hold {hard} {unit}, it would hold {used}{note}")
             if added > 0 and soft and late and used > soft:
-                raise FsError(errno.EDQUOT, f"{what} {number} has been above its soft limit of {soft} {unit} for too long")
+                raise FsError(errno.EDQUOT, f"{what} {number} has been above its soft limit of {soft} {unit} for too long{note}")
 
     def _require_volume(self, number: int, more_bytes: int, more_inodes: int) -> None:
         held = self._volume(number)

@@ -12,7 +12,7 @@ Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
  - A removal is permanent if it is larger than a budget, or if a whole quota more than the budget still waits for eviction.
  - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
- - What snapshots keep counts with the orphans.
+ - What snapshots keep counts with the orphans. In a volume with a capacity, the budget of its root has the sum.
 """
 
 from __future__ import annotations
@@ -164,6 +164,10 @@ def overhang(budget: Budget, limits: Limits, more_bytes: int = 0) -> Usage:
     orphans = plus(budget.other, Usage(more_bytes, 0))
     rows = zip(orphans, budget.kept, limits.budget, limits.quota, strict=True)
     return Usage(*[max(held - max(allowed - kept, (quota + 3) // 4), 0) if quota else 0 for held, kept, allowed, quota in rows])
+
+
+def kept_text(budget: Budget) -> str:
+    return f"snapshots and removed open files keep {budget.other.bytes} bytes and {budget.other.inodes} inodes"
 
 
 def in_use(txn: ReadTxn, volume: int, held: Usage, capacity: Usage, trash: Usage) -> Usage:
