@@ -58,6 +58,10 @@ class SpaceWatch:
             self.reason = reason
             self._report(reason)
 
+    def room_bytes(self) -> int:
+        """What is left of the reserve."""
+        return 0 if self._store_full() else min(self._free(), self._reserve_bytes)
+
     def _find(self) -> str | None:
         full = self._store_full()
         if full:

@@ -26,7 +26,7 @@ from typing import Final
 from keelfs.core import machine, reads
 from keelfs.core.cluster import formats, mirror, succession
 from keelfs.core.entry import Item, Result
-from keelfs.metaserver.background import space
+from keelfs.metaserver.background import snapshot_space, space
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.background_work import BackgroundWork
@@ -222,6 +222,7 @@ class LeaderState:
         )
         self._tasks.every(space.INTERVAL_S, "space", watch.look)
         watch.look()
+        self._tasks.start("reserve", partial(snapshot_space.protect_reserve, resources.store, self.writes, watch.room_bytes))
 
     def end(self, ending: Ending, error: ReplicationError) -> None:
         """End the streams with `ending`, fail all waiting operations with `error`, and stop the tasks."""

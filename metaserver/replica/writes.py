@@ -32,9 +32,10 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import entry as ops
-from keelfs.core import machine, volumes
+from keelfs.core import keys, machine, volumes
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
+from keelfs.core.snapshots import removal
 from keelfs.core.tree import clone_walk
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.limits.entry_work import WORK_MAX, EntryWork
@@ -53,6 +54,11 @@ Done = Callable[[Result | ReplicationError], None]
 DEFER_S: Final = 0.02
 #: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
 RECALLED_S: Final = 10.0
+#: Accepted when space is short, but they grow the metadata if a snapshot has their inodes.
+_SAVING: Final = frozenset(
+    {ops.Unlink, ops.RmDir, ops.RemoveTree, ops.Rename, ops.Sweep}
+    | {ops.SetAttr, ops.SetFlags, ops.RemoveXattr, ops.NoteReads, ops.CompactChunk, ops.Repack}
+)
 _LONG_WALKS_S: Final = 0.001
 _SHARED_LOOK_S: Final = 0.02
 
@@ -150,6 +156,7 @@ class Writes:
         self._answered = asyncio.Event()  # never stays set
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
+        self.may_save = True  # False: snapshots have used their part of the reserve (background/snapshot_space.py)
         self._stopping = False
         self._ended = False
         replicator.on_ready = self._submit_entries
@@ -180,6 +187,13 @@ class Writes:
         """Whether the operation may have taken effect, or a mount has answered for it: leases are being recalled."""
         return (bool(item.at_ns) and self._clock() - self._short_since_s < RECALLED_S) or self.is_again(item.session, item.seq)
 
+    def _may_grow_snapshots(self, op: ops.Op, volume: int) -> bool:
+        if type(op) not in _SAVING or self._txn is None:
+            return False
+        if type(op) is ops.Sweep and not op.victims and removal.has_work(self._txn, volume):
+            return False  # it removes a deleted snapshot, and nothing else
+        return next(self._txn.scan(keys.snapshots(volume)), None) is not None
+
     # --- accepting operations ---
 
     def submit(self, item: Item, request: bytes | None, done: Done, volume: int = volumes.CLUSTER) -> None:
@@ -195,6 +209,9 @@ class Writes:
             return
         if self.space_short is not None and operation.needs_space and not self._must_accept(item):
             done(Result(errno=errno.ENOSPC, detail=self.space_short))
+            return
+        if not self.may_save and self._may_grow_snapshots(item.op, volume) and not self._must_accept(item):
+            done(Result(errno.ENOSPC, "the metadata server's disk is full, and snapshots keep what changes; delete a snapshot"))
             return
         if (why := self._refusal_of(item, volume)) and not self.is_again(item.session, item.seq):
             done(Result(errno.EROFS, why))

@@ -1,0 +1,58 @@
+"""Sums up what snapshots keep, and stops them from filling the reserve of a disk that is nearly full.
+
+Such a disk still admits removals, because they usually free space. But a removal from a snapshot's tree saves the inode, and the
+metadata grows. So during a shortage, snapshots may take only a part of the room that was left when it began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from itertools import islice
+from typing import Final
+
+from keelfs.core import keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Usage
+from keelfs.core.snapshots import catalog
+from keelfs.core.space import budgets
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.writes import Writes
+
+INTERVAL_S: Final = 0.5
+#: One more inode may be saved for so many bytes of room. It takes about a quarter of them.
+_ROOM_PER_INODE: Final = 4096
+_PAGE: Final = 500
+
+
+async def pairs(txn: ReadTxn, prefix: bytes) -> AsyncIterator[tuple[bytes, bytes]]:
+    """A scan with pauses, in which the state may change."""
+    after = b""
+    while page := list(islice(txn.scan(prefix, after), _PAGE)):
+        for pair in page:
+            yield pair
+        after = page[-1][0]
+        await asyncio.sleep(0)
+
+
+async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
+    """What the snapshots of a volume keep, also deleted ones, but not those with a damaged record. 0: of all volumes."""
+    total = budgets.NOTHING
+    async for _, value in pairs(txn, keys.snapshot_space(volume, 0)[:-8] if volume else keys.SNAPSHOT_SPACE):
+        with contextlib.suppress(CorruptState):
+            total = budgets.plus(total, catalog.decode_space(value))
+    return total
+
+
+async def protect_reserve(txn: ReadTxn, writes: Writes, room_bytes: Callable[[], int]) -> None:
+    """Set `writes.may_save` until cancelled. `room_bytes`: what is left of the reserve."""
+    allowed: int | None = None
+    while True:
+        if writes.space_short is None:
+            allowed, writes.may_save = None, True
+        else:
+            saved = (await kept(txn)).inodes
+            allowed = saved + room_bytes() // _ROOM_PER_INODE if allowed is None else allowed
+            writes.may_save = saved <= allowed
+        await asyncio.sleep(INTERVAL_S)

@@ -1,0 +1,39 @@
+"""Snapshots on a metadata disk that is nearly full."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+
+import pytest
+
+from keelfs.core import keys
+from keelfs.metaserver.background import snapshot_space, space
+from keelfs.protos import meta_pb2 as pb
+from tests.metaserver.stream_peer import ino_of, serving
+from tests.waiting import until
+
+
+async def test_removals_stop_before_snapshots_fill_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_space, "INTERVAL_S", 0.01)
+    async with serving(tmp_path) as harness:
+        peer, leader, looks = await harness.peer(), harness.server.leader_state, []
+        await harness.make_volume("plain")
+        plain = await harness.peer(volume="plain")
+        for one, name in ((peer, b"a"), (peer, b"b"), (plain, b"a")):
+            ino_of(await one.change(mkdir=pb.MkDir(parent=one.root, name=name, mode=0o755)))
+        numbers = [(await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=name))).first for name in (b"1", b"2")]
+        monkeypatch.setattr(space, "free_bytes", lambda _: looks.append(1) or 4096)  # room for one inode
+        leader.space_short("a test says so")
+        await until(lambda: len(looks) > 1)  # at least one is for the room
+
+        assert not (await peer.change(rmdir=pb.RmDir(parent=peer.root, name=b"a"))).errno
+        await until(lambda: not leader.writes.may_save)
+        assert (await peer.change(rmdir=pb.RmDir(parent=peer.root, name=b"b"))).errno == errno.ENOSPC
+        assert not (await plain.change(rmdir=pb.RmDir(parent=plain.root, name=b"a"))).errno
+
+        for number in reversed(numbers):
+            assert not (await peer.change(delete_snapshot=pb.DeleteSnapshot(number=number))).errno
+            await until(lambda: not list(harness.server.store.scan(keys.DELETED_SNAPSHOT)))
+        await until(lambda: leader.writes.may_save)
+        assert not (await peer.change(rmdir=pb.RmDir(parent=peer.root, name=b"b"))).errno
