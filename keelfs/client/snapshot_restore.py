@@ -25,6 +25,7 @@ from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_U
 from keelfs.client.snapshots import Snapshots
 from keelfs.core.inode import xattrs
 from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots.schedule import UNDO
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
@@ -329,9 +330,9 @@ class _Walk:
     async def _save(self) -> None:
         if self.undo:
             return
-        name = f"before-restore-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(2)}"
+        name = f"{UNDO}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(2)}"
         try:
-            self._undo_slot = catalog.slot_of(await self._at.create(name.encode()))
+            self._undo_slot = catalog.slot_of(await self._at.create(name.encode(), UNDO))
         except FsError as error:
             why = error.detail or os.strerror(error.errno)
             raise FsError(

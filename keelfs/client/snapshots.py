@@ -56,9 +56,9 @@ class Snapshots:
     path: bytes
     ino: int
 
-    async def create(self, name: bytes) -> int:
+    async def create(self, name: bytes, period: str = "") -> int:
         """Returns the snapshot's number."""
-        create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, cred=self.cred)
+        create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, period=period, cred=self.cred)
         return (await self.meta.change(pb.Request(create_snapshot=create))).first
 
     async def all(self, counts: int = COUNTS) -> list[Snapshot]:

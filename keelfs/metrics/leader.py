@@ -5,6 +5,7 @@ They recall no leases. So the usage of a volume may lack the last moment of chan
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,8 +15,10 @@ from keelfs.core import keys, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.snapshots import catalog
 from keelfs.metaserver.activity.totals import OTHER
 from keelfs.metaserver.activity.usage import usage_of
+from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.replica import backup_state
 from keelfs.metrics import reports
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from keelfs.core.model import Volume
+    from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.server import Server
@@ -160,6 +164,8 @@ async def _volumes(server: Server) -> _Figures | None:
         for name, value in _figures(server, volume, is_backed_up=owns_data and volume.is_live).items():
             if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without one
                 figures[name][label].append(value)
+        for name, value in (await _of_snapshots(server.store, state, volume.id)).items():
+            figures[name][label].append(value)
         if (ratio := capacity_ratio(server.store, volume.id)) is not None:
             figures["quota"][label, "volume"].append(ratio)
         for one in state.background.limit_survey.fullest(volume.id):
@@ -182,6 +188,19 @@ def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str,
                 found["backup"] = backup.last_s
     except (FsError, CorruptState, ValueError, TypeError, AttributeError):
         pass  # destroyed meanwhile, or its ledger or settings are damaged
+    return found
+
+
+async def _of_snapshots(txn: ReadTxn, state: LeaderState, volume: int) -> dict[str, float]:
+    now_ns = state.writes.now_ns
+    since_ns = min([one.since_ns for one in state.background.overdue.get(volume, {}).values()], default=now_ns)
+    found: dict[str, float] = {
+        "kept": (await snapshot_space.kept(txn, volume)).bytes,
+        "deleting": sum([1 async for _ in snapshot_space.pairs(txn, keys.deleted_snapshots(volume))]),
+        "overdue": (now_ns - since_ns) / 1e9,
+    }
+    with contextlib.suppress(CorruptState):
+        found["snapshots"] = catalog.head(txn, volume, catalog.ANYWHERE).total
     return found
 
 
@@ -211,6 +230,10 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
         ),
         _of_volume("keelfs_backup_late", "1 if a backup is overdue.", "late", max),
         _of_volume("keelfs_backup_failing", "1 if the last attempt at a backup failed.", "failing", max),
+        _of_volume("keelfs_snapshots", "Snapshots of a volume, including those of backups.", "snapshots", sum),
+        _of_volume("keelfs_snapshots_kept_bytes", "Old data that snapshots keep. A changed chunk counts in full.", "kept", sum),
+        _of_volume("keelfs_snapshots_deleting", "Deleted snapshots whose space is still being freed.", "deleting", sum),
+        _of_volume("keelfs_snapshot_schedule_overdue_seconds", "For how long this leader has seen a schedule fail; 0 if none does.", "overdue", max),
     ),
 )
 

@@ -146,6 +146,10 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
     told.stores_lost.extend(lost_text(one.name, owner) for one in volumes if (owner := store_lost(one.settings_json)))
     if leader_state is not None:
         told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
+        for volume in volumes:
+            if overdue := leader_state.background.overdue.get(volume.id):
+                ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
+                told.schedules_overdue.append(f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}")
         told.mirrors_lapsed.extend(leader_state.mirroring.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.background.limit_survey.exceeded())
         for quota in told.soft_exceeded:

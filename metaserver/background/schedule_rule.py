@@ -15,6 +15,8 @@ from keelfs.core.snapshots.catalog import Snapshot
 
 _SECOND_NS: Final = 10**9
 _HOUR_NS: Final = 3600 * _SECOND_NS
+#: See `has_expired`.
+GRACE_NS: Final = 7 * 24 * _HOUR_NS
 
 
 class Period(NamedTuple):
@@ -59,6 +61,12 @@ def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, st
         names = chain([name], (b"%s.%d" % (name, number) for number in count(2)))
         result.create[period] = next(one for one in names if one not in taken)
     return result
+
+
+def has_expired(one: Snapshot, kept: int, steady_ns: int) -> bool:
+    """For snapshots that no newer ones replace: undo snapshots (`kept` 0), and those of a schedule whose directory is gone.
+    They stay for their `kept` periods, and GRACE_NS more."""
+    return steady_ns - one.steady_ns > GRACE_NS + (kept and kept * PERIODS[one.period].length_ns)
 
 
 def _name(period: str, wall_ns: int) -> bytes:

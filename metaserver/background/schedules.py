@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import footprint, keys, quarantine, reads
+from keelfs.core import codec, footprint, keys, quarantine, reads
 from keelfs.core.cluster import succession
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
@@ -22,10 +22,11 @@ from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import Ino, Volume
 from keelfs.core.ops.snapshot import leads_to, mounted_by
 from keelfs.core.snapshots import catalog, schedule
-from keelfs.core.snapshots.catalog import Scope
+from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.background.schedule_rule import plan
+from keelfs.metaserver.background.schedule_rule import has_expired, plan
+from keelfs.metaserver.background.snapshot_space import pairs
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
@@ -39,15 +40,25 @@ PAUSE_S: Final = 0.01
 RETRY_NS: Final = 600 * 10**9
 
 
-class Schedules:
-    """`wall_ns`: the time of day."""
+class Overdue(NamedTuple):
+    """A schedule whose last turn has failed. The times are steady ones."""
 
-    def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int]) -> None:
+    since_ns: int
+    retry_ns: int
+    why: str
+
+
+class Schedules:
+    """`wall_ns`: the time of day. It keeps `overdue` up to date: by volume, and then by directory."""
+
+    def __init__(
+        self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int], overdue: dict[int, dict[int, Overdue]]
+    ) -> None:
         self._txn = txn
         self._writes = writes
         self._leases = leases
         self._wall_ns = wall_ns
-        self._retry_ns: dict[bytes, int] = {}  # the steady time, by the key of a schedule that has failed
+        self._overdue = overdue
 
     async def run(self) -> None:
         """Carry out the schedules until cancelled."""
@@ -56,23 +67,44 @@ class Schedules:
             await self.round()
 
     async def round(self) -> None:
-        """Give each schedule one turn. Logs one warning for each volume with failures."""
-        key, now_ns = b"", self._writes.now_ns
-        self._retry_ns = {failed: at_ns for failed, at_ns in self._retry_ns.items() if at_ns > now_ns}
-        failures: dict[int, list[tuple[int, str]]] = {}
+        """Give each schedule one turn, and delete expired undo snapshots. Logs one warning for each volume with failures."""
+        key, overdue, failed = b"", dict[int, dict[int, Overdue]](), dict[int, int]()
         while (pair := next(self._txn.scan(keys.SCHEDULE, key), None)) is not None:
             key = pair[0]
             volume, ino = keys.short_at(key, 1), Ino(keys.number_at(key, 5))
+            last, now_ns = self._overdue.get(volume, {}).get(ino), self._writes.now_ns
             try:
-                if key not in self._retry_ns and self._is_writable(volume):
+                if last is not None and now_ns < last.retry_ns:
+                    overdue.setdefault(volume, {})[ino] = last
+                elif self._is_writable(volume):
                     await self._turn(reads.volume(self._txn, volume), ino)
             except (FsError, CorruptState, ReplicationError) as error:
-                self._retry_ns[key] = self._writes.now_ns + RETRY_NS
-                failures.setdefault(volume, []).append((ino, str(error)))
+                overdue.setdefault(volume, {})[ino] = Overdue(last.since_ns if last else now_ns, now_ns + RETRY_NS, str(error))
+                failed.setdefault(volume, ino)
             await asyncio.sleep(PAUSE_S)
-        for volume, found in failures.items():
-            first, why = found[0]
-            _log.warning("snapshot schedules failed; retrying later", volume=volume, count=len(found), ino=first, reason=why)
+        self._overdue.clear()
+        self._overdue.update(overdue)
+        for volume, ino in failed.items():
+            count, why = len(overdue[volume]), overdue[volume][ino].why
+            _log.warning("snapshot schedules failed; retrying later", volume=volume, count=count, ino=ino, reason=why)
+        await self._expire_undo_snapshots()
+
+    async def _expire_undo_snapshots(self) -> None:
+        async for key, value in pairs(self._txn, keys.SNAPSHOT_NAME):
+            volume = keys.short_at(key, 1)
+            if not key.startswith(keys.snapshot_name(volume, keys.number_at(key, 5), schedule.UNDO.encode())):
+                continue
+            try:
+                one = catalog.by_number(self._txn, volume, codec.decode_counter(value))
+                if one and one.period == schedule.UNDO and has_expired(one, 0, self._writes.now_ns) and self._is_writable(volume):
+                    await self._delete(volume, one.number)
+            except (FsError, CorruptState, ReplicationError) as error:
+                _log.warning("an undo snapshot could not be deleted; retrying later", volume=volume, reason=str(error))
+
+    async def _delete(self, volume: int, number: int) -> None:
+        if (old := catalog.by_number(self._txn, volume, number)) is not None and not old.holds and not mounted_by(self._txn, old):
+            await self._call(ops.DeleteSnapshot(volume, number, ops.ROOT))
+        await asyncio.sleep(PAUSE_S)
 
     def _is_writable(self, volume: int) -> bool:
         txn = self._txn
@@ -82,18 +114,16 @@ class Schedules:
 
     async def _turn(self, volume: Volume, ino: Ino) -> None:
         txn = self._txn
-        if footprint.find(txn, ino) is None:
-            await self._call(ops.ScheduleSnapshots(volume.id, ino, 0, 0, 0, ops.ROOT))
-            return
         keep, numbers = schedule.of_directory(txn, volume.id, ino), sorted(catalog.numbers(txn, volume.id, ino, Scope.USER))
         existing = [one async for number in paced(numbers) if (one := catalog.by_number(txn, volume.id, number)) is not None]
+        if footprint.find(txn, ino) is None:
+            await self._wind_up(volume.id, ino, keep._asdict(), existing)
+            return
         due = plan(keep._asdict(), existing, self._wall_ns(), self._writes.now_ns)
         for number in due.delete:
             if schedule.of_directory(txn, volume.id, ino) != keep:  # the user may want to keep more now
                 return
-            if (old := catalog.by_number(txn, volume.id, number)) is not None and not old.holds and not mounted_by(txn, old):
-                await self._call(ops.DeleteSnapshot(volume.id, number, ops.ROOT))
-            await asyncio.sleep(PAUSE_S)
+            await self._delete(volume.id, number)
         if not due.create or not await self._is_in_place(volume, ino):
             return
         await self._leases.settled(volume.id, [ino])
@@ -102,6 +132,15 @@ class Schedules:
             if await self._is_in_place(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:
                 await self._call(ops.CreateSnapshot(ino, name, ops.ROOT, path, period=period))
             await asyncio.sleep(PAUSE_S)
+
+    async def _wind_up(self, volume: int, ino: Ino, keep: dict[str, int], existing: list[Snapshot]) -> None:
+        """The directory is gone. Its schedule ends after the last of its snapshots."""
+        own = [one for one in existing if keep.get(one.period)]
+        for one in own:
+            if has_expired(one, keep[one.period], self._writes.now_ns):
+                await self._delete(volume, one.number)
+        if not own:
+            await self._call(ops.ScheduleSnapshots(volume, ino, 0, 0, 0, ops.ROOT))
 
     async def _is_in_place(self, volume: Volume, ino: int) -> bool:
         """False if the directory is removed or in the trash. New snapshots would then replace those that the user needs."""

@@ -16,7 +16,7 @@ from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.limit_survey import LimitSurvey
 from keelfs.metaserver.background.orphans import Orphans
-from keelfs.metaserver.background.schedules import Schedules
+from keelfs.metaserver.background.schedules import Overdue, Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.data.deleter import Deleter
@@ -67,6 +67,7 @@ class BackgroundWork:
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
         self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
+        self.overdue: Final[dict[int, dict[int, Overdue]]] = {}  # schedules of snapshots, by volume and directory
 
     def start(self, tasks: LeaderTasks) -> None:
         """Start the tasks that only read the state."""
@@ -82,7 +83,7 @@ class BackgroundWork:
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, leases))
         tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
-        tasks.start("snapshot schedules", Schedules(store, writes, leases, self._resources.time.wall_ns).run)
+        tasks.start("snapshot schedules", Schedules(store, writes, leases, self._resources.time.wall_ns, self.overdue).run)
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)

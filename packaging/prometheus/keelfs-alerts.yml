@@ -173,6 +173,16 @@ groups:
           summary: "The backup of volume {{ $labels.volume }} in cluster {{ $labels.cluster }} is late or fails."
           runbook: docs/operations/runbook/backup-too-old.md
 
+      - alert: KeelFSSnapshotsOverdue
+        expr: |
+          max by (cluster, volume) (last_over_time(keelfs_snapshot_schedule_overdue_seconds[2m])) > 0
+          unless on (cluster) ALERTS{alertname=~"KeelFSReadOnly|KeelFSDiskFull", alertstate="firing"}
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule of snapshots in volume {{ $labels.volume }} of cluster {{ $labels.cluster }} fails."
+          runbook: docs/operations/runbook/snapshots-overdue.md
+
       - alert: KeelFSQuotaNearlyFull
         expr: |
           max by (cluster, volume, kind) (last_over_time(keelfs_quota_max_usage_ratio[2m])) > 0.9

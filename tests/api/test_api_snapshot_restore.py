@@ -58,6 +58,7 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     done = volume.restore_snapshot("data", "v2")
     assert (done[:2], state(volume, "data"), state(volume, "outside")) == ((4, 3), before, outside)
     assert [volume.stat(path).st_ino for path in ("data", "data/same")] == kept
+    assert volume.snapshots("data")[-1].period == "before-restore"  # so it expires
     volume.restore_snapshot("data", done.undo)
     assert state(volume, "data") == today
 

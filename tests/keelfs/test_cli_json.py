@@ -85,6 +85,7 @@ STATUS = {
     "quarantines": list,
     "backups": list,
     "stores_lost": list,
+    "schedules_overdue": list,
     "set_aside": list,
     "clock_jump_s": int,
     "stalls": list,

@@ -13,8 +13,11 @@ import pytest_asyncio
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys
 from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.schedule import UNDO
+from keelfs.metaserver.admin import status
 from keelfs.metaserver.background import schedules
 from keelfs.protos import meta_pb2 as pb
+from tests.activity.scraping import scrape
 from tests.metaserver.stream_peer import Harness, Peer, ino_of, serving
 from tests.waiting import until
 
@@ -29,7 +32,7 @@ class Scene:
         self.store, self.leader, self.volume = harness.server.store, harness.server.leader_state, peer.attached.volume_id
         self.now_ns = self.leader.writes.now_ns
         self.call = self.leader.writes.call
-        self.task = schedules.Schedules(self.store, self, self.leader.leases, lambda: self.now_ns)  # type: ignore[arg-type]
+        self.task = schedules.Schedules(self.store, self, self.leader.leases, lambda: self.now_ns, self.leader.background.overdue)  # type: ignore[arg-type]
 
     async def keep(self, hourly: int, ino: int = 0) -> int:
         return (await self.peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino or self.ino, hourly=hourly))).errno
@@ -88,7 +91,12 @@ async def test_a_schedule_ends_with_its_directory_or_its_volume(scene: Scene) ->
     assert not (await scene.peer.change(rmdir=pb.RmDir(parent=scene.peer.root, name=b"d"))).errno
     await until(lambda: scene.store.get(keys.inode(scene.ino)) is None)
     assert invariants.check(scene.store) == []
-    assert await scene.later() == kept
+    assert await scene.later(7 * 24 - 4) == kept
+    hold = ops.HoldSnapshot(scene.volume, kept[0].number, "job", False, ops.ROOT)
+    await scene.call(hold)
+    assert len(await scene.later()) == 1
+    await scene.call(ops.HoldSnapshot(scene.volume, hold.number, "job", True, ops.ROOT))
+    assert await scene.later() == await scene.later() == []
     assert [key for key, _ in scene.store.scan(keys.SCHEDULE)] == [keys.schedule(scene.volume, scene.peer.root)]
     while (await scene.call(ops.DestroyVolume(scene.volume, 100))).count:
         await scene.later()
@@ -101,9 +109,26 @@ async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scen
     assert [await scene.keep(1, scene.peer.root), await scene.keep(1001)] == [errno.EEXIST, errno.EINVAL]
     assert len(await scene.later(0)) == len(await scene.later(0)) == 1
     assert caplog.text.count("snapshot schedules failed") == 1
+    (told,) = (await status.reply(scene.harness.server.resources, scene.harness.server.leadership, brief=True)).schedules_overdue
+    assert f"inode {scene.peer.root}: " in told
+    assert ".snapshots" in told
+    await scene.later()
+    scene.leader.writes._clock_ns = lambda: scene.now_ns  # noqa: SLF001
+    found = await scrape(scene.harness.server)
+    assert (found.values("keelfs_snapshot_schedule_overdue_seconds"), found.values("keelfs_snapshots")) == ([3 * 3600], [2])
     await scene.rename(b".snapshots", b"other")
     await scene.later()
+    assert not scene.leader.background.overdue
     assert catalog.of_directory(scene.store, scene.volume, scene.peer.root)
+
+
+async def test_only_undo_snapshots_without_a_hold_expire(scene: Scene) -> None:
+    assert not await scene.keep(0)
+    for name, period in ((b"before-restore-mine", ""), (b"before-restore-1", UNDO), (b"before-restore-2", UNDO)):
+        made = await scene.peer.change(create_snapshot=pb.CreateSnapshot(ino=scene.ino, name=name, period=period))
+    await scene.call(ops.HoldSnapshot(scene.volume, made.first, "job", False, ops.ROOT))
+    assert len(await scene.later(7 * 24 - 1)) == 3
+    assert [one.name for one in await scene.later()] == [b"before-restore-mine", b"before-restore-2"]
 
 
 async def test_a_snapshot_waits_for_leaseholders(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

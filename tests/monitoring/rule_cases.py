@@ -223,6 +223,10 @@ STORIES: Final = {
     ),
     "backup-fails": Story((BACKUP_FAILS,), (Fires("BackupTooOld", 40, labels=VOLUME),)),
     "backup-fails-once": Story((Set("keelfs_backup_failing", 1, 10, 20),)),
+    "schedule-fails": Story(
+        (Set("keelfs_snapshot_schedule_overdue_seconds", 60, 10, 60),),
+        (Fires("SnapshotsOverdue", 40, 60, VOLUME, "A schedule of snapshots in volume test of cluster @ fails."),),
+    ),
     "quota": Story(
         (QUOTA,),
         (

@@ -60,6 +60,7 @@ def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     del facts["sessions_by_ca"]
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
+    facts["schedules_overdue"] = list(reply.schedules_overdue)
     facts["stores_lost"] = list(reply.stores_lost)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
@@ -205,6 +206,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             *((("name", reply.name),) if reply.role != SINGLE else ()),
             ("role", f"{reply.role} (term {reply.term})"),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
+            *(("schedules overdue", why) for why in reply.schedules_overdue),
             *(("store adopted", why) for why in reply.stores_lost),
             *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),

@@ -39,7 +39,7 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond DIRECTORY_MAX or VOLUME_MAX, and beyond a quota."""
     inode = load_for(txn, ctx, op.ino)
-    if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period)):
+    if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
     scope, root = Scope(op.scope), load_volume(txn, inode.volume).root
     if not inode.is_dir:

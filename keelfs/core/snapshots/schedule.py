@@ -1,4 +1,4 @@
-"""The record of a directory's schedule. The leader carries it out, and removes it after the directory is gone."""
+"""The record of a directory's schedule. The leader carries it out, and removes it after the directory and its snapshots."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from keelfs.core.txn import ReadTxn
 
 #: The sum of all periods. A directory then has room for the next snapshots, and for a few others.
 KEPT_MAX: Final = 1000
+#: The period of the undo snapshots of a restore, and how their names begin. They expire, and clients may create them.
+UNDO: Final = "before-restore"
 
 _VALUE: Final = struct.Struct(">BHHH")
 
