@@ -193,6 +193,11 @@ class AdminClient:
     def restore(self, volume: str, moves: Sequence[admin_pb2.Move]) -> list[admin_pb2.Moved]:
         return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves)).moved)
 
+    def snapshots(self, method: str, volume: str, path: bytes, request: bytes = b"") -> admin_pb2.SnapshotsReply:
+        """`method`: ReadSnapshots, ChangeSnapshots or RestoreSnapshot."""
+        asked, reads = admin_pb2.SnapshotsRequest(volume=volume, path=path, request=request), method == "ReadSnapshots"
+        return self._call(method, asked, None if reads else _LONG_S, reads=reads)  # type: ignore[no-any-return]
+
     # quotas
 
     def set_quota(self, request: admin_pb2.SetQuotaRequest) -> admin_pb2.Quota:

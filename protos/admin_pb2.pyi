@@ -775,6 +775,7 @@ class StatusReply(_message.Message):
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
     STALLS_FIELD_NUMBER: _builtins.int
+    SCHEDULES_OVERDUE_FIELD_NUMBER: _builtins.int
     STORES_LOST_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     FORMAT_NEWEST_FIELD_NUMBER: _builtins.int
@@ -849,6 +850,10 @@ class StatusReply(_message.Message):
         """of the last hour, as far as this node has heard"""
 
     @_builtins.property
+    def schedules_overdue(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """at the leader, for each volume with failing schedules of snapshots: the oldest, and why"""
+
+    @_builtins.property
     def stores_lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """for each volume whose store was adopted: why it accepts no writes"""
 
@@ -902,6 +907,7 @@ class StatusReply(_message.Message):
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
         stalls: _abc.Iterable[Global___RecentStall] | None = ...,
+        schedules_overdue: _abc.Iterable[_builtins.str] | None = ...,
         stores_lost: _abc.Iterable[_builtins.str] | None = ...,
         format: _builtins.int = ...,
         format_newest: _builtins.int = ...,
@@ -924,7 +930,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -996,6 +1002,60 @@ class VolumeBackup(_message.Message):
 Global___VolumeBackup: _TypeAlias = VolumeBackup  # noqa: Y015
 
 @_typing.final
+class SnapshotsRequest(_message.Message):
+    """About the directory at `path`. `request`: a Request of meta.proto, or for RestoreSnapshot the snapshot's name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    path: _builtins.bytes
+    request: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        path: _builtins.bytes = ...,
+        request: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "request", b"request", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotsRequest: _TypeAlias = SnapshotsRequest  # noqa: Y015
+
+@_typing.final
+class SnapshotsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    INO_FIELD_NUMBER: _builtins.int
+    OVERDUE_FIELD_NUMBER: _builtins.int
+    response: _builtins.bytes
+    """a Response of meta.proto, or the JSON of `keelfs snapshot restore`"""
+    ino: _builtins.int
+    overdue: _builtins.str
+    """of ReadSnapshots: the directory, and why its schedule fails"""
+    def __init__(
+        self,
+        *,
+        response: _builtins.bytes = ...,
+        ino: _builtins.int = ...,
+        overdue: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "overdue", b"overdue", "response", b"response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotsReply: _TypeAlias = SnapshotsReply  # noqa: Y015
+
+@_typing.final
 class Quota(_message.Message):
     """Accounts and limits (docs/concepts/quotas.md). `kind`: 0 directory, 1 user, 2 group. `number`: inode, uid or gid; 2^32-1 stands for users or
     groups that are new. A directory may be named by its path below the volume's root instead.
@@ -1018,6 +1078,10 @@ class Quota(_message.Message):
     TRASH_INODES_USED_FIELD_NUMBER: _builtins.int
     TRASH_BYTES_MAX_FIELD_NUMBER: _builtins.int
     TRASH_INODES_MAX_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_FIELD_NUMBER: _builtins.int
+    KEPT_INODES_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_CHARGED_FIELD_NUMBER: _builtins.int
+    KEPT_INODES_CHARGED_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     kind: _builtins.int
     number: _builtins.int
@@ -1038,6 +1102,12 @@ class Quota(_message.Message):
     trash_bytes_max: _builtins.int
     trash_inodes_max: _builtins.int
     """and the budget that applies; 0 = no limit"""
+    kept_bytes: _builtins.int
+    kept_inodes: _builtins.int
+    """what a directory's snapshots and removed open files keep,"""
+    kept_bytes_charged: _builtins.int
+    kept_inodes_charged: _builtins.int
+    """and the part that counts against its quota"""
     @_builtins.property
     def limits(self) -> Global___Limits:
         """absent: none"""
@@ -1060,10 +1130,14 @@ class Quota(_message.Message):
         trash_inodes_used: _builtins.int = ...,
         trash_bytes_max: _builtins.int = ...,
         trash_inodes_max: _builtins.int = ...,
+        kept_bytes: _builtins.int = ...,
+        kept_inodes: _builtins.int = ...,
+        kept_bytes_charged: _builtins.int = ...,
+        kept_inodes_charged: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "dirs", b"dirs", "files", b"files", "grace_left_s", b"grace_left_s", "inherited", b"inherited", "kind", b"kind", "limits", b"limits", "number", b"number", "path", b"path", "since_ns", b"since_ns", "trash_bytes_max", b"trash_bytes_max", "trash_bytes_used", b"trash_bytes_used", "trash_inodes_max", b"trash_inodes_max", "trash_inodes_used", b"trash_inodes_used", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "dirs", b"dirs", "files", b"files", "grace_left_s", b"grace_left_s", "inherited", b"inherited", "kept_bytes", b"kept_bytes", "kept_bytes_charged", b"kept_bytes_charged", "kept_inodes", b"kept_inodes", "kept_inodes_charged", b"kept_inodes_charged", "kind", b"kind", "limits", b"limits", "number", b"number", "path", b"path", "since_ns", b"since_ns", "trash_bytes_max", b"trash_bytes_max", "trash_bytes_used", b"trash_bytes_used", "trash_inodes_max", b"trash_inodes_max", "trash_inodes_used", b"trash_inodes_used", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

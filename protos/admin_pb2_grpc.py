@@ -80,6 +80,21 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreReply.FromString,
                 _registered_method=True)
+        self.ReadSnapshots = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ReadSnapshots',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+                _registered_method=True)
+        self.ChangeSnapshots = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ChangeSnapshots',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+                _registered_method=True)
+        self.RestoreSnapshot = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RestoreSnapshot',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+                _registered_method=True)
         self.Status = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Status',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
@@ -280,6 +295,25 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadSnapshots(self, request, context):
+        """these three are for the dashboard, which has no session
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeSnapshots(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreSnapshot(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -524,6 +558,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreReply.SerializeToString,
+            ),
+            'ReadSnapshots': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSnapshots,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.SerializeToString,
+            ),
+            'ChangeSnapshots': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeSnapshots,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.SerializeToString,
+            ),
+            'RestoreSnapshot': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreSnapshot,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.SerializeToString,
             ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
@@ -914,6 +963,87 @@ class Admin:
             '/keelfs.admin.v1.Admin/Restore',
             keelfs_dot_protos_dot_admin__pb2.RestoreRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.RestoreReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadSnapshots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ReadSnapshots',
+            keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeSnapshots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ChangeSnapshots',
+            keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreSnapshot(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RestoreSnapshot',
+            keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
             options,
             channel_credentials,
             insecure,

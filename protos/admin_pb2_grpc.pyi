@@ -42,6 +42,10 @@ class AdminStub:
     RecentTrash: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]
     """one page, at a bounded cost"""
     Restore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]
+    ReadSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
+    """these three are for the dashboard, which has no session"""
+    ChangeSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
+    RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
     Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]
     InodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]
@@ -105,6 +109,10 @@ class AdminAsyncStub(AdminStub):
     RecentTrash: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]  # type: ignore[assignment]
     """one page, at a bounded cost"""
     Restore: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]  # type: ignore[assignment]
+    ReadSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
+    """these three are for the dashboard, which has no session"""
+    ChangeSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
+    RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]  # type: ignore[assignment]
     InodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]  # type: ignore[assignment]
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
@@ -219,6 +227,28 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RestoreRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RestoreReply, _abc.Awaitable[_admin_pb2.RestoreReply]]: ...
+
+    @_abc_1.abstractmethod
+    def ReadSnapshots(
+        self,
+        request: _admin_pb2.SnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SnapshotsReply, _abc.Awaitable[_admin_pb2.SnapshotsReply]]:
+        """these three are for the dashboard, which has no session"""
+
+    @_abc_1.abstractmethod
+    def ChangeSnapshots(
+        self,
+        request: _admin_pb2.SnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SnapshotsReply, _abc.Awaitable[_admin_pb2.SnapshotsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def RestoreSnapshot(
+        self,
+        request: _admin_pb2.SnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SnapshotsReply, _abc.Awaitable[_admin_pb2.SnapshotsReply]]: ...
 
     @_abc_1.abstractmethod
     def Status(

@@ -2525,7 +2525,7 @@ class CreateSnapshot(_message.Message):
     """of the directory from the volume's root, with a leading '/'; recorded if it is right"""
     scope: _builtins.int
     period: _builtins.str
-    """only the service sets these"""
+    """only the service sets these, except for the period "before-restore" """
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2727,12 +2727,15 @@ class ListSnapshots(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     DISPLACED_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    FREES_AFTER_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     after: _builtins.int
     displaced: _builtins.bytes
     """instead those recorded at or below this path from the volume's root, whose directory has left"""
     name: _builtins.bytes
     """only those of this name, and without counting `frees`"""
+    frees_after: _builtins.bytes
+    """only the first snapshot, whose `frees` counts on from this `frees_next`"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2743,10 +2746,11 @@ class ListSnapshots(_message.Message):
         cred: Global___Cred | None = ...,
         displaced: _builtins.bytes = ...,
         name: _builtins.bytes = ...,
+        frees_after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "ino", b"ino", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "frees_after", b"frees_after", "ino", b"ino", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2771,8 +2775,9 @@ class SnapshotInfo(_message.Message):
     KEPT_BYTES_FIELD_NUMBER: _builtins.int
     KEPT_INODES_FIELD_NUMBER: _builtins.int
     FREES_FIELD_NUMBER: _builtins.int
-    FREES_MORE_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
+    FREES_NEXT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     name: _builtins.bytes
     path: _builtins.bytes
@@ -2785,11 +2790,16 @@ class SnapshotInfo(_message.Message):
     kept_bytes: _builtins.int
     kept_inodes: _builtins.int
     frees: _builtins.int
-    frees_more: _builtins.bool
     root: _builtins.int
     """the inode number of its top directory"""
+    frees_next: _builtins.bytes
+    """not empty: `frees` is of a part of its chunks"""
     @_builtins.property
     def holds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedSlice]:
+        """of such a part: slices that are freed if all parts together drop all their owners"""
+
     def __init__(
         self,
         *,
@@ -2806,16 +2816,45 @@ class SnapshotInfo(_message.Message):
         kept_bytes: _builtins.int = ...,
         kept_inodes: _builtins.int = ...,
         frees: _builtins.int = ...,
-        frees_more: _builtins.bool = ...,
         root: _builtins.int = ...,
+        frees_next: _builtins.bytes = ...,
+        shared: _abc.Iterable[Global___SharedSlice] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "created_ns", b"created_ns", "directories", b"directories", "files", b"files", "frees", b"frees", "frees_more", b"frees_more", "holds", b"holds", "kept_bytes", b"kept_bytes", "kept_inodes", b"kept_inodes", "name", b"name", "number", b"number", "path", b"path", "period", b"period", "root", b"root", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "created_ns", b"created_ns", "directories", b"directories", "files", b"files", "frees", b"frees", "frees_next", b"frees_next", "holds", b"holds", "kept_bytes", b"kept_bytes", "kept_inodes", b"kept_inodes", "name", b"name", "number", b"number", "path", b"path", "period", b"period", "root", b"root", "shared", b"shared", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SnapshotInfo: _TypeAlias = SnapshotInfo  # noqa: Y015
+
+@_typing.final
+class SharedSlice(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLICE_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    slice: _builtins.int
+    size: _builtins.int
+    dropped: _builtins.int
+    owners: _builtins.int
+    def __init__(
+        self,
+        *,
+        slice: _builtins.int = ...,
+        size: _builtins.int = ...,
+        dropped: _builtins.int = ...,
+        owners: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped", b"dropped", "owners", b"owners", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedSlice: _TypeAlias = SharedSlice  # noqa: Y015
 
 @_typing.final
 class ListChanged(_message.Message):

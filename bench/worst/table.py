@@ -430,6 +430,7 @@ WORST: Final[dict[str, Row]] = {
     "Admin.Restore": _restore,
     **{name: _in_volume(name) for name in ("Admin.ListTrash", "Admin.Dump", "Activity.Overview", "Activity.Mounts")},
     "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
+    **{f"Admin.{name}": _in_volume(f"Admin.{name}") for name in ("ReadSnapshots", "ChangeSnapshots", "RestoreSnapshot")},
     "Admin.InodeInfo": _each("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
     **_rows(
         "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})

@@ -19,6 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_size
 from keelfs.core.access.grant import Role
+from keelfs.dashboard.snapshots import Directory
 from keelfs.dashboard.visit import Fields, Visit, place_text, url
 from keelfs.protos import admin_pb2
 
@@ -77,6 +78,30 @@ def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
     return f"{counted(len(outcomes), 'file or directory is', 'files and directories are')} restored."
 
 
+def _create_snapshot(client: AdminClient, query: Fields, form: Fields) -> str:
+    Directory(client, query.text("volume"), query.raw("path")).run(lambda at: at.create(form.text("name").encode()))
+    return f"The snapshot {form.text('name')} of {_directory(query)} is created."
+
+
+def _delete_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
+    Directory(client, query.text("volume"), query.raw("path")).run(lambda at: at.delete(query.raw("snapshot")))
+    return f"The snapshot {_snapshot(query)} is deleted."
+
+
+def _restore_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
+    done = json.loads(client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response)
+    undo = f" The snapshot {done['undo']} has the state before." if done["undo"] else ""
+    return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}"
+
+
+def _snapshot(query: Fields) -> str:
+    return f"{os.fsdecode(query.raw('snapshot'))} of {_directory(query)}"
+
+
+def _snapshots_page(query: Fields) -> str:
+    return url("/snapshots", volume=query.text("volume"), path=query.raw("path"))
+
+
 def _directory(query: Fields) -> str:
     return place_text(query.text("volume"), query.raw("path"))
 
@@ -127,6 +152,31 @@ ACTIONS: Final = {
         "It returns to its former place, a directory with everything that was removed from it. Nothing is replaced.",
         _restore,
         lambda query: url("/trash", volume=query.text("volume")),
+    ),
+    "create-snapshot": Action(
+        "Create snapshot",
+        lambda query: f"Create a snapshot of {_directory(query)}?",
+        "It copies nothing, and takes space only for what changes afterwards.",
+        _create_snapshot,
+        _snapshots_page,
+        (Role.MOUNT,),
+        (("name", "Name"),),
+    ),
+    "delete-snapshot": Action(
+        "Delete snapshot",
+        lambda query: f"Delete the snapshot {_snapshot(query)}?",
+        "The data that only it keeps is lost for good.",
+        _delete_snapshot,
+        _snapshots_page,
+        (Role.MOUNT,),
+    ),
+    "restore-snapshot": Action(
+        "Restore snapshot",
+        lambda query: f"Restore the snapshot {_snapshot(query)}?",
+        "It replaces the files that differ, and removes those that the snapshot lacks. Stop programs that write there first. "
+        "An undo snapshot keeps the present state for a week.",
+        _restore_snapshot,
+        _snapshots_page,
     ),
 }
 

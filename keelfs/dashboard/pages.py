@@ -26,6 +26,7 @@ Shown = dict[str, Any]
 TOP: Final = 5
 SESSIONS_SHOWN: Final = 50
 QUOTAS_SHOWN: Final = 200
+DIFFERENCES_SHOWN: Final = 1000
 SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 86400}
 SORTS: Final = ("latency", "operations", "read", "written", "errors", "hits", "host")
 _GAP_S: Final = 35.0  # the leader's periods are 20 s apart
@@ -168,6 +169,16 @@ async def trash(visit: Visit) -> Shown:
     return shown | {"found": found, "days": days, "entries": [(one, _former_path(one)) for one in found.entries]}
 
 
+async def snapshots(visit: Visit) -> Shown:
+    shown = await _chosen(visit) | {"live": False}  # counting and comparing cost too much to repeat them
+    if not (name := shown["volume"]):
+        return shown
+    path, old, new = visit.path(name), visit.query.raw("old"), visit.query.raw("new")
+    found = await visit.ask(questions.SNAPSHOTS, name, path)
+    changes = await visit.attempt(questions.DIFFERENCES, name, path, old, new) if old else None
+    return shown | {"path": path, "found": found, "old": old, "new": new, "changes": changes, "most": DIFFERENCES_SHOWN}
+
+
 async def backups(visit: Visit) -> Shown:
     return {"view": await visit.ask(questions.HEALTH)}
 
@@ -250,6 +261,7 @@ PAGES: Final = (
     Page("/session", "Session", session, _OPERATOR, below="/sessions"),
     Page("/kubernetes", "Kubernetes", kubernetes, _OPERATOR),
     Page("/trash", "Trash", trash, ()),
+    Page("/snapshots", "Snapshots", snapshots, _TENANT),
     Page("/backups", "Backups", backups, _OPERATOR),
     Page("/mirrors", "Mirrors", mirrors, _OPERATOR),
     Page("/changelog", "Changelog", changelog, _TENANT),

@@ -12,7 +12,7 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core.access import grant
-from keelfs.dashboard import change_search
+from keelfs.dashboard import change_search, snapshots
 from keelfs.dashboard.answers import Question, is_refusal
 from keelfs.dashboard.clients import Line
 from keelfs.protos import activity_pb2, admin_pb2
@@ -93,4 +93,6 @@ MOUNTS: Final = _of_cluster(_mounts, scans=True)
 QUOTAS: Final = _of_cluster(_quotas, scans=True)
 SPACE: Final = _of_cluster(_space, scans=True)
 TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)
+SNAPSHOTS: Final = _of_cluster(snapshots.listed, scans=True)
+DIFFERENCES: Final = _of_cluster(snapshots.compared, scans=True)
 CHANGES: Final = _of_cluster(_changes, scans=True)

@@ -28,7 +28,7 @@ _DIGITS_MAX: Final = 20
 
 def url(where: str, /, **parameters: object) -> str:
     """A link without the empty parameters. Bytes keep their value."""
-    query = urlencode({name: value for name, value in parameters.items() if value}, safe="/")
+    query = urlencode({name: value for name, value in parameters.items() if value}, safe="/", errors="surrogateescape")
     return f"{where}?{query}" if query else where
 
 

@@ -25,7 +25,7 @@ from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
 from keelfs.metaserver.activity.usage import usage_of
-from keelfs.metaserver.admin import backup_snapshots, inode_info, recent_trash, status, summaries, trash_admin
+from keelfs.metaserver.admin import backup_snapshots, inode_info, recent_trash, snapshot_admin, status, summaries, trash_admin
 from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
@@ -232,6 +232,34 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             can_snapshot=held is None and backup_snapshots.are_possible(self._txn),
             has_backup_snapshots=backup_snapshots.exist(self._txn, volume),
         )
+
+    # --- snapshots ---
+
+    @answering
+    async def ReadSnapshots(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
+        overdue = self._leader_state().background.overdue
+        directory, scope = await self._directory_of(request, call)
+        failing = overdue.get(directory.volume, {}).get(directory.ino)
+        response = snapshot_admin.read(self._txn, scope, request.request).SerializeToString() if request.request else b""
+        return admin_pb2.SnapshotsReply(response=response, ino=directory.ino, overdue=failing.why if failing else "")
+
+    @answering
+    async def ChangeSnapshots(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
+        leader_state = self._leader_state()
+        directory, scope = await self._directory_of(request, call)
+        response = await snapshot_admin.change(self._txn, leader_state, directory, scope, request.request, call.identity)
+        return admin_pb2.SnapshotsReply(response=response.SerializeToString())
+
+    @answering
+    async def RestoreSnapshot(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
+        self._leader_state()
+        await self._directory_of(request, call)
+        done = await snapshot_admin.restore(self._resources, request.volume, request.path, request.request)
+        return admin_pb2.SnapshotsReply(response=done)
+
+    async def _directory_of(self, request: admin_pb2.SnapshotsRequest, call: Call) -> tuple[Inode, Scope | None]:
+        await self._reported(request.volume, call)
+        return self._seen(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
 
     # --- dumps ---
 

@@ -98,7 +98,7 @@ def _rows(service: str, methods: str, rule: Rule) -> dict[str, Rule]:
 _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 
 RULES: Final[dict[str, Rule]] = {
-    **_rows("Admin", "CreateVolume DestroyVolume Restore Repair AddGrant RevokeGrant Finalize", Rule(logged=True)),
+    **_rows("Admin", "CreateVolume DestroyVolume Restore RestoreSnapshot Repair AddGrant RevokeGrant Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
@@ -112,8 +112,8 @@ RULES: Final[dict[str, Rule]] = {
     "Admin.ListVolumes": Rule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
     "Admin.SaveImage": Rule(_MIRROR, logged=True),
     "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
-    **_rows("Admin", "Summary GetQuota ListQuotas", Rule(_MOUNT)),
-    **_rows("Admin", "SetQuota RemoveTree", Rule(_MOUNT)),
+    **_rows("Admin", "Summary GetQuota ListQuotas ReadSnapshots", Rule(_MOUNT)),
+    **_rows("Admin", "SetQuota RemoveTree ChangeSnapshots", Rule(_MOUNT)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", Rule(_OPERATOR)),  # an operator gets no paths
     "Changelog.Follow": Rule(_MIRROR),
     "Changelog.Watch": Rule(_MOUNT),
@@ -133,9 +133,10 @@ RULES: Final[dict[str, Rule]] = {
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.
 VISITS: Final = frozenset(
     {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
-    | {"Admin.RecentTrash", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
+    | {"Admin.RecentTrash", "Admin.ReadSnapshots", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
     | {"Activity.Overview", "Activity.Mounts", "Activity.History", "Activity.Timeline", "Activity.NearlyFull"}
 )
 ACTIONS: Final = frozenset(
     {"Admin.RunBackup", "Admin.SetQuota", "Admin.TransferLeadership", "Admin.Restore", "Admin.ListTrash", "Admin.InodeInfo"}
+    | {"Admin.ChangeSnapshots", "Admin.RestoreSnapshot"}
 )

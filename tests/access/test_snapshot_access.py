@@ -16,6 +16,7 @@ from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import NAME, list_of, number_in
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
+from tests.access.admin_calls import Failure, line
 from tests.access.granted import Site, secured
 from tests.access.samples import ROOT, SECRET, Sample, mkdir, requests_about, sample
 from tests.metaserver.stream_peer import Peer, ino_of
@@ -192,3 +193,27 @@ async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -
     assert [one.name for one in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
     assert not await delete(admin, second)
     assert await heard() == {NAME, b"v2", old(second, live).top}
+
+
+async def test_the_admin_port_confines_a_tenant_and_gives_no_data(site: Site, admin: Peer) -> None:
+    own, other = await sample(admin, b"visited"), await sample(admin, b"unvisited")
+    theirs = await snap(admin, other.top)
+    for name, terms in (("may", {"snapshots": True}), ("may-not", {}), ("no-owner", USER | {"snapshots": True})):
+        await site.grant(name, path=b"visited", **terms)
+
+    async def works(who: str, method: str, path: bytes = b"visited", **request: Any) -> bool:
+        async with line(site.client(who)) as call:
+            asked = pb.Request(**request).SerializeToString()
+            return not isinstance(await call(f"Admin.{method}Snapshots", volume="vol", path=path, request=asked), Failure)
+
+    create = pb.CreateSnapshot(ino=own.top, name=b"v1", scope=Scope.BACKUP)
+    assert [await works(who, "Change", create_snapshot=create) for who in ("may-not", "no-owner", "may")] == [False, False, True]
+    (mine,) = catalog.of_directory(site.server.store, admin.attached.volume_id, own.top)
+    assert mine.scope is Scope.USER
+    assert await works("may-not", "Read", readdir=pb.ReadDir(ino=old(mine.number, own).top))
+    assert not await works("may", "Read", b"unvisited")
+    assert not await works("may", "Read", readdir=pb.ReadDir(ino=old(theirs, other).top))
+    assert not await works("may", "Read", list_snapshots=pb.ListSnapshots(ino=other.top))
+    assert not await works("may", "Read", read_slices=pb.ReadSlices(ino=own.file, chunks=1))
+    assert not await works("may", "Read", delete_snapshot=pb.DeleteSnapshot(number=mine.number))
+    assert [await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=one)) for one in (theirs, mine.number)] == [False, True]

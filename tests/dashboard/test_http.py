@@ -207,8 +207,29 @@ def test_actions_need_the_option_the_login_the_role_and_the_form_key(admin, clus
     assert "as admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
 
 
+def test_snapshots_are_created_compared_restored_and_deleted(cluster, on_admin_port):
+    async def mkdir(url, name):
+        client = await connect(url)
+        await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=name, mode=0o755)))
+        await client.close()
+
+    visitor, where = on_admin_port().log_in(token_of(CERTS, "admin", actions=True)), f"?volume={VOLUME}&path=a%20b"
+    form = {"key": visitor.form_key(), "name": "<v1>"}
+    asyncio.run(mkdir(cluster.url, b"a b"))
+    assert "is created" in visitor.post(f"/create-snapshot{where}", form).text
+    asyncio.run(mkdir(f"{cluster.url}/a b", b"later"))
+    page = visitor.get(f"/snapshots{where}&old=%3Cv1%3E")
+    assert "later/ added" in page.text
+    assert "<v1>" not in page.body
+    links = {name: html.unescape(link) for link, name in re.findall(r'href="(/(\w+)-snapshot[^"]*)"', page.body)}
+    assert "0 restored and 1 removed" in visitor.post(links["restore"], form).text
+    assert "is deleted" in visitor.post(links["delete"], form).text
+    text = visitor.get(f"/snapshots{where}").text
+    assert ("<v1>" in text, "before-restore-" in text) == (False, True)
+
+
 def test_odd_parameters_are_no_defects(admin):
-    names = ("volume", "path", "search", "sort", "page", "id", "start", "before", "span", "%ff", "where")
+    names = ("volume", "path", "search", "sort", "page", "id", "start", "before", "span", "old", "%ff", "where")
     for page in PAGES:
         for value in ("%ff%00<b>", "9" * 19, "9" * 3000):
             for fixed in ("", f"&volume={VOLUME}"):

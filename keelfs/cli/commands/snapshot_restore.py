@@ -19,6 +19,7 @@ from keelfs.client import snapshot_restore
 from keelfs.client.session.meta_client import own_cred
 from keelfs.client.snapshot_restore import Restored, Wanted
 from keelfs.config.target import settings_for, volume_path
+from keelfs.protos import meta_pb2 as pb
 
 
 def restore(
@@ -31,12 +32,13 @@ def restore(
         str | None, typer.Option("--to", metavar="PATH|URL", help="Restore under this new name, and change nothing else.")
     ] = None,
     as_json: JsonOption = False,
+    as_root: Annotated[bool, typer.Option("--as-root", hidden=True)] = False,  # for the server, which restores for the dashboard
 ) -> None:
     """Put files or a whole directory back as a snapshot has them, without copying data.
 
     In place, it also removes what the snapshot lacks. Before it replaces or removes anything, it creates another snapshot."""
     with explained(target, f"restore the snapshot {name}"):
-        done = asyncio.run(_restore(target, name, files or [], to))
+        done = asyncio.run(_restore(target, name, files or [], to, pb.Cred() if as_root else own_cred()))
     if as_json:
         emit_json(done._asdict())
     elif to is not None:
@@ -46,7 +48,7 @@ def restore(
         say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
 
 
-async def _restore(target: str, name: str, files: list[str], to: str | None) -> Restored:
+async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> Restored:
     (url, path), (other, place) = volume_path(target), volume_path(to or target)
     if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
         raise FsError(errno.EXDEV, f"{to} is in another volume; copy from .snapshots with cp")
@@ -56,6 +58,6 @@ async def _restore(target: str, name: str, files: list[str], to: str | None) -> 
     try:
         below = None if to is None else place[len(top) :]
         wanted = Wanted(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
-        return await snapshot_restore.restore(meta, own_cred(), wanted)
+        return await snapshot_restore.restore(meta, cred, wanted)
     finally:
         await meta.close()

@@ -1,0 +1,64 @@
+"""Runs the client library's code for snapshots over the admin port, with a visitor's login in place of a session."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, NamedTuple, TypeVar
+
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client import snapshot_diff
+from keelfs.client.snapshots import Snapshot, Snapshots
+from keelfs.protos import meta_pb2 as pb
+
+T = TypeVar("T")
+
+_COUNTS: Final = 20  # see COUNTS in keelfs/client/snapshots.py
+_DIFF_READS: Final = 200
+
+
+class Listed(NamedTuple):
+    snapshots: list[Snapshot]
+    schedule: dict[str, int]
+    overdue: str  # why the schedule fails
+
+
+class Directory:
+    """Implements `Requests`, and blocks. `reads`: how many it may make. Everything raises ClientError."""
+
+    def __init__(self, client: AdminClient, volume: str, path: bytes, reads: int = sys.maxsize) -> None:
+        self._client, self._volume, self._path, self._reads = client, volume, path, reads
+        found = client.snapshots("ReadSnapshots", volume, path)
+        self.root, self.overdue = found.ino, found.overdue
+
+    def run(self, work: Callable[[Snapshots], Coroutine[Any, Any, T]]) -> T:
+        try:
+            return asyncio.run(work(Snapshots(self, pb.Cred(), b"/" + self._path.strip(b"/"), self.root)))
+        except FsError as error:
+            raise ClientError(error.detail or os.strerror(error.errno), exit_code=ExitCode.USAGE) from error
+
+    async def read(self, request: pb.Request) -> pb.Response:
+        self._reads -= 1
+        if self._reads < 0:
+            raise ClientError("too much has changed for this page; use `keelfs snapshot diff`")
+        return self._ask("ReadSnapshots", request)
+
+    async def change(self, request: pb.Request) -> pb.Response:
+        return self._ask("ChangeSnapshots", request)
+
+    def _ask(self, method: str, request: pb.Request) -> pb.Response:
+        return pb.Response.FromString(self._client.snapshots(method, self._volume, self._path, request.SerializeToString()).response)
+
+
+def listed(client: AdminClient, volume: str, path: bytes) -> Listed:
+    directory = Directory(client, volume, path)
+    return Listed(directory.run(lambda at: at.all(_COUNTS)), directory.run(Snapshots.schedule), directory.overdue)
+
+
+def compared(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.Change]:
+    """An empty `new` stands for now."""
+    return Directory(client, volume, path, _DIFF_READS).run(lambda at: snapshot_diff.diff(at, old, new or None))

@@ -1,0 +1,113 @@
+"""A directory's snapshots for the dashboard, whose visitors have no session and must get no file data.
+
+The calls carry a few requests of the client protocol. A tenant's pass the same guard as those of its mounts.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from dataclasses import replace
+from typing import Final
+from urllib.parse import quote_from_bytes
+
+from google.protobuf.message import DecodeError
+
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.core.model import Inode
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver import child_process
+from keelfs.metaserver.access.guard import Guard
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving import snapshot_changes, snapshot_list
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+
+_READS: Final = ("list_snapshots", "list_changed", "getattr", "readdir")
+_ENTRIES_MAX: Final = 128
+
+
+def read(txn: ReadTxn, scope: Scope | None, encoded: bytes) -> pb.Response:
+    """Answer what a list or a diff asks. Raises FsError."""
+    shown, response = WithSnapshots(txn), pb.Response()
+    (request, kind), guard = _decoded(encoded, _READS), _guard(shown, scope)
+    if guard is not None:
+        guard.check(request, kind)
+    if kind == "list_snapshots":
+        snapshot_list.page(shown, guard, request.list_snapshots, response)
+    elif kind == "list_changed":
+        snapshot_changes.page(shown, guard, request.list_changed, response)
+    elif kind == "getattr":
+        response.attr = wire.encode_attr(reads.getattr(shown, request.getattr.ino))
+    else:
+        page = reads.readdir(shown, request.readdir.ino, request.readdir.after, _ENTRIES_MAX, request.readdir.attrs)
+        response.eof = page.eof
+        for name, cookie, dentry, inode in page.entries:
+            response.entries.add(name=name, cookie=cookie, ino=dentry.ino, attr=wire.encode_attr(inode) if inode else b"")
+    return response
+
+
+async def change(
+    txn: ReadTxn, leader_state: LeaderState, directory: Inode, scope: Scope | None, encoded: bytes, by: str
+) -> pb.Response:
+    """Create or delete a snapshot of this directory: as root, or as its owner if a grant excludes root. Raises FsError."""
+    request, kind = _decoded(encoded, ("create_snapshot", "delete_snapshot"))
+    message, guard = getattr(request, kind), _guard(WithSnapshots(txn), scope)
+    message.cred.CopyFrom(pb.Cred(uid=directory.uid if guard is not None and guard.excludes_root else 0))
+    if guard is not None:
+        guard.check(request, kind)
+    op: ops.Op
+    if kind == "create_snapshot":
+        if message.ino != directory.ino:
+            raise FsError(errno.ESTALE, "the path now leads to another directory")
+        op = ops.CreateSnapshot(directory.ino, message.name, wire.decode_cred(message.cred), message.path)
+        while wanted := leader_state.leases.grace(directory.volume):
+            await leader_state.leases.answered(wanted)
+        await leader_state.leases.reported(directory.volume, [directory.ino])
+    else:
+        one = catalog.by_number(txn, directory.volume, message.number)
+        if one is None or (one.directory, one.scope) != (directory.ino, catalog.Scope.USER):
+            raise FsError(errno.ENOENT, "the directory has no such snapshot, or it belongs to a backup")
+        op = ops.DeleteSnapshot(one.volume, one.number, wire.decode_cred(message.cred))
+    result = await leader_state.writes.call(op, by=by)
+    if result.errno:
+        raise FsError(result.errno, result.detail)
+    return pb.Response(first=result.first)
+
+
+async def restore(resources: ServerResources, volume: str, path: bytes, name: bytes) -> bytes:
+    """Run `keelfs snapshot restore` as root with this node's credentials. Returns its JSON. Raises FsError."""
+    if not name or b"\0" in name:
+        raise FsError(errno.EINVAL, "name a snapshot")
+    url = f"keel://{resources.clients()}/{volume}/{quote_from_bytes(path.strip(b'/'))}"
+    command = (sys.executable, "-P", "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
+    async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
+        if await process.wait():  # its few lines of output fit into the pipes
+            raise FsError(errno.EIO, await process.complaint())
+        return await process.read(4096)
+
+
+def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
+    try:
+        request = pb.Request.FromString(encoded if len(encoded) <= 2 * wire.PATH_BYTES_MAX else b"")
+    except DecodeError:
+        request = pb.Request()
+    for kind in filter(request.HasField, kinds):
+        return request, kind
+    raise FsError(errno.EINVAL, f"this call takes one short request of these: {', '.join(kinds)}")
+
+
+def _guard(shown: WithSnapshots, scope: Scope | None) -> Guard | None:
+    """None for an administrator. A plain grant needs one too, which keeps it in its volume."""
+    if scope is None:
+        return None
+    grant = replace(scope.grant, snapshots=scope.grant.snapshots or scope.grant.is_plain)
+    return Guard(shown, grant, Subtree(shown, grant, reads.getattr(shown, scope.subtree.top)), 0, lambda *_: False, b"")
