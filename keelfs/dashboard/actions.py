@@ -89,7 +89,9 @@ def _delete_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
 
 
 def _restore_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
-    done = json.loads(client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response)
+    done = json.loads(
+        client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response
+    )
     undo = f" The snapshot {done['undo']} has the state before." if done["undo"] else ""
     return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}"
 

@@ -51,7 +51,9 @@ class Directory:
         return self._ask("ChangeSnapshots", request)
 
     def _ask(self, method: str, request: pb.Request) -> pb.Response:
-        return pb.Response.FromString(self._client.snapshots(method, self._volume, self._path, request.SerializeToString()).response)
+        return pb.Response.FromString(
+            self._client.snapshots(method, self._volume, self._path, request.SerializeToString()).response
+        )
 
 
 def listed(client: AdminClient, volume: str, path: bytes) -> Listed:

@@ -233,7 +233,12 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
         _of_volume("keelfs_snapshots", "Snapshots of a volume, including those of backups.", "snapshots", sum),
         _of_volume("keelfs_snapshots_kept_bytes", "Old data that snapshots keep. A changed chunk counts in full.", "kept", sum),
         _of_volume("keelfs_snapshots_deleting", "Deleted snapshots whose space is still being freed.", "deleting", sum),
-        _of_volume("keelfs_snapshot_schedule_overdue_seconds", "For how long this leader has seen a schedule fail; 0 if none does.", "overdue", max),
+        _of_volume(
+            "keelfs_snapshot_schedule_overdue_seconds",
+            "For how long this leader has seen a schedule fail; 0 if none does.",
+            "overdue",
+            max,
+        ),
     ),
 )
 

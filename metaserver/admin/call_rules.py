@@ -98,7 +98,9 @@ def _rows(service: str, methods: str, rule: Rule) -> dict[str, Rule]:
 _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 
 RULES: Final[dict[str, Rule]] = {
-    **_rows("Admin", "CreateVolume DestroyVolume Restore RestoreSnapshot Repair AddGrant RevokeGrant Finalize", Rule(logged=True)),
+    **_rows(
+        "Admin", "CreateVolume DestroyVolume Restore RestoreSnapshot Repair AddGrant RevokeGrant Finalize", Rule(logged=True)
+    ),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),

@@ -100,9 +100,9 @@ def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
         request = pb.Request.FromString(encoded if len(encoded) <= 2 * wire.PATH_BYTES_MAX else b"")
     except DecodeError:
         request = pb.Request()
-    for kind in filter(request.HasField, kinds):
-        return request, kind
-    raise FsError(errno.EINVAL, f"this call takes one short request of these: {', '.join(kinds)}")
+    if (kind := str(request.WhichOneof("op"))) not in kinds:
+        raise FsError(errno.EINVAL, f"this call takes one short request of these: {', '.join(kinds)}")
+    return request, kind
 
 
 def _guard(shown: WithSnapshots, scope: Scope | None) -> Guard | None:

@@ -149,7 +149,9 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         for volume in volumes:
             if overdue := leader_state.background.overdue.get(volume.id):
                 ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
-                told.schedules_overdue.append(f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}")
+                told.schedules_overdue.append(
+                    f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}"
+                )
         told.mirrors_lapsed.extend(leader_state.mirroring.followed_by.lapsed)
         told.soft_exceeded.extend(leader_state.background.limit_survey.exceeded())
         for quota in told.soft_exceeded:

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
-from keelfs.core import entry as ops
 from keelfs.core import codec, footprint, keys, quarantine, reads
+from keelfs.core import entry as ops
 from keelfs.core.cluster import succession
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
@@ -52,7 +52,12 @@ class Schedules:
     """`wall_ns`: the time of day. It keeps `overdue` up to date: by volume, and then by directory."""
 
     def __init__(
-        self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int], overdue: dict[int, dict[int, Overdue]]
+        self,
+        txn: ReadTxn,
+        writes: Writes,
+        leases: LeaseTable,
+        wall_ns: Callable[[], int],
+        overdue: dict[int, dict[int, Overdue]],
     ) -> None:
         self._txn = txn
         self._writes = writes
@@ -68,7 +73,7 @@ class Schedules:
 
     async def round(self) -> None:
         """Give each schedule one turn, and delete expired undo snapshots. Logs one warning for each volume with failures."""
-        key, overdue, failed = b"", dict[int, dict[int, Overdue]](), dict[int, int]()
+        key, overdue, failed = b"", dict[int, dict[int, Overdue]](), dict[int, Ino]()
         while (pair := next(self._txn.scan(keys.SCHEDULE, key), None)) is not None:
             key = pair[0]
             volume, ino = keys.short_at(key, 1), Ino(keys.number_at(key, 5))
@@ -96,13 +101,22 @@ class Schedules:
                 continue
             try:
                 one = catalog.by_number(self._txn, volume, codec.decode_counter(value))
-                if one and one.period == schedule.UNDO and has_expired(one, 0, self._writes.now_ns) and self._is_writable(volume):
+                if (
+                    one
+                    and one.period == schedule.UNDO
+                    and has_expired(one, 0, self._writes.now_ns)
+                    and self._is_writable(volume)
+                ):
                     await self._delete(volume, one.number)
             except (FsError, CorruptState, ReplicationError) as error:
                 _log.warning("an undo snapshot could not be deleted; retrying later", volume=volume, reason=str(error))
 
     async def _delete(self, volume: int, number: int) -> None:
-        if (old := catalog.by_number(self._txn, volume, number)) is not None and not old.holds and not mounted_by(self._txn, old):
+        if (
+            (old := catalog.by_number(self._txn, volume, number)) is not None
+            and not old.holds
+            and not mounted_by(self._txn, old)
+        ):
             await self._call(ops.DeleteSnapshot(volume, number, ops.ROOT))
         await asyncio.sleep(PAUSE_S)
 

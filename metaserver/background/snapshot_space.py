@@ -1,7 +1,7 @@
 """Sums up what snapshots keep, and stops them from filling the reserve of a disk that is nearly full.
 
-Such a disk still admits removals, because they usually free space. But a removal from a snapshot's tree saves the inode, and the
-metadata grows. So during a shortage, snapshots may take only a part of the room that was left when it began.
+Such a disk still admits removals, because they usually free space. But a removal from a snapshot's tree saves the inode, and
+the metadata grows. So during a shortage, snapshots may take only a part of the room that was left when it began.
 """
 
 from __future__ import annotations

@@ -210,8 +210,8 @@ class Writes:
         if self.space_short is not None and operation.needs_space and not self._must_accept(item):
             done(Result(errno=errno.ENOSPC, detail=self.space_short))
             return
-        if not self.may_save and self._may_grow_snapshots(item.op, volume) and not self._must_accept(item):
-            done(Result(errno.ENOSPC, "the metadata server's disk is full, and snapshots keep what changes; delete a snapshot"))
+        if self.space_short and not self.may_save and self._may_grow_snapshots(item.op, volume) and not self._must_accept(item):
+            done(Result(errno.ENOSPC, f"{self.space_short}, and snapshots keep what changes; delete a snapshot or a backup"))
             return
         if (why := self._refusal_of(item, volume)) and not self.is_again(item.session, item.seq):
             done(Result(errno.EROFS, why))

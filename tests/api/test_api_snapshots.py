@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 
@@ -10,6 +11,9 @@ import pytest
 import keelfs
 from keelfs.base.errors import ClientError
 from keelfs.cli.commands import snapshot
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import settings_for
 
 
 def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
@@ -34,8 +38,8 @@ def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
     assert held.value.errno == errno.EBUSY
     with pytest.raises(ClientError, match="no hold keep; its holds: job"):
         snapshot.release(data, "v1")
-    with pytest.raises((ClientError, OSError), match="keelfs snapshot list"):
-        keelfs.connect(f"{data}@v9")
+    with pytest.raises(ClientError, match="keelfs snapshot list"):
+        asyncio.run(MetaClient.connect(url := VolumeUrl.parse(f"{data}@v9"), "test", access=settings_for(data).access(url.addresses)))
     snapshot.release(data, "v1", "job")
     volume.release_snapshot("data", "v1", "job")
     volume.delete_snapshot("data", "v1")

@@ -273,7 +273,7 @@ def test_an_operator_sees_no_names_and_makes_a_backup(tab):
 
 def test_a_tenant_sees_only_its_directory(tab):
     tab.log_in("speech").open("/")
-    assert tab.menu() == ["Space", "Quotas", "Changelog"]
+    assert tab.menu() == ["Space", "Quotas", "Snapshots", "Changelog"]
     expect(tab.rows("Entries by size").locator("th")).to_have_text(["corpus/"])
     tab.follow("Quotas")
     expect(tab.rows("Quotas").locator("th")).to_have_text(["test:/speech"])

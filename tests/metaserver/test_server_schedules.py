@@ -32,7 +32,9 @@ class Scene:
         self.store, self.leader, self.volume = harness.server.store, harness.server.leader_state, peer.attached.volume_id
         self.now_ns = self.leader.writes.now_ns
         self.call = self.leader.writes.call
-        self.task = schedules.Schedules(self.store, self, self.leader.leases, lambda: self.now_ns, self.leader.background.overdue)  # type: ignore[arg-type]
+        self.task = schedules.Schedules(
+            self.store, self, self.leader.leases, lambda: self.now_ns, self.leader.background.overdue
+        )  # type: ignore[arg-type]
 
     async def keep(self, hourly: int, ino: int = 0) -> int:
         return (await self.peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino or self.ino, hourly=hourly))).errno
@@ -109,12 +111,13 @@ async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scen
     assert [await scene.keep(1, scene.peer.root), await scene.keep(1001)] == [errno.EEXIST, errno.EINVAL]
     assert len(await scene.later(0)) == len(await scene.later(0)) == 1
     assert caplog.text.count("snapshot schedules failed") == 1
-    (told,) = (await status.reply(scene.harness.server.resources, scene.harness.server.leadership, brief=True)).schedules_overdue
+    server = scene.harness.server
+    (told,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue  # noqa: SLF001
     assert f"inode {scene.peer.root}: " in told
     assert ".snapshots" in told
     await scene.later()
     scene.leader.writes._clock_ns = lambda: scene.now_ns  # noqa: SLF001
-    found = await scrape(scene.harness.server)
+    found = await scrape(server)
     assert (found.values("keelfs_snapshot_schedule_overdue_seconds"), found.values("keelfs_snapshots")) == ([3 * 3600], [2])
     await scene.rename(b".snapshots", b"other")
     await scene.later()

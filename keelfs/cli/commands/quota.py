@@ -144,7 +144,13 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
             "",
             ("snapshots and removed open files of", "keep", "count as used", "inodes", "count as used"),
             (
-                (name_of(one), size_text(one.kept_bytes), size_text(one.kept_bytes_charged), one.kept_inodes, one.kept_inodes_charged)
+                (
+                    name_of(one),
+                    size_text(one.kept_bytes),
+                    size_text(one.kept_bytes_charged),
+                    one.kept_inodes,
+                    one.kept_inodes_charged,
+                )
                 for one in kept
             ),
         )

@@ -32,7 +32,9 @@ def restore(
         str | None, typer.Option("--to", metavar="PATH|URL", help="Restore under this new name, and change nothing else.")
     ] = None,
     as_json: JsonOption = False,
-    as_root: Annotated[bool, typer.Option("--as-root", hidden=True)] = False,  # for the server, which restores for the dashboard
+    as_root: Annotated[
+        bool, typer.Option("--as-root", hidden=True)
+    ] = False,  # for the server, which restores for the dashboard
 ) -> None:
     """Put files or a whole directory back as a snapshot has them, without copying data.
 

@@ -275,7 +275,9 @@ class UsageAccounting:
             if added > 0 and hard and used > hard:
                 raise FsError(errno.EDQUOT, f"{what} {number} may hold {hard} {unit}, it would hold {used}{note}")
             if added > 0 and soft and late and used > soft:
-                raise FsError(errno.EDQUOT, f"{what} {number} has been above its soft limit of {soft} {unit} for too long{note}")
+                raise FsError(
+                    errno.EDQUOT, f"{what} {number} has been above its soft limit of {soft} {unit} for too long{note}"
+                )
 
     def _require_volume(self, number: int, more_bytes: int, more_inodes: int) -> None:
         held = self._volume(number)
