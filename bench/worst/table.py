@@ -430,7 +430,6 @@ WORST: Final[dict[str, Row]] = {
     "Admin.Restore": _restore,
     **{name: _in_volume(name) for name in ("Admin.ListTrash", "Admin.Dump", "Activity.Overview", "Activity.Mounts")},
     "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
-    **{f"Admin.{name}": _in_volume(f"Admin.{name}") for name in ("ReadSnapshots", "ChangeSnapshots", "RestoreSnapshot")},
     "Admin.InodeInfo": _each("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
     **_rows(
         "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})
@@ -465,5 +464,6 @@ WITHOUT_ROW: Final = {
     ),
     "they need S3 and concern one block, and `file_urls` makes the same checks": ("probe_store", "slice_urls", "read_block"),
     "it needs a store; one step is the first half of `compact_chunk`, and the rest is paced": ("check_copy",),
+    "they carry the requests about snapshots above": ("Admin.ReadSnapshots", "Admin.ChangeSnapshots", "Admin.RestoreSnapshot"),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -39,7 +39,9 @@ def test_snapshots_are_held_listed_and_deleted_after_their_directory_is_gone(
     with pytest.raises(ClientError, match="no hold keep; its holds: job"):
         snapshot.release(data, "v1")
     with pytest.raises(ClientError, match="keelfs snapshot list"):
-        asyncio.run(MetaClient.connect(url := VolumeUrl.parse(f"{data}@v9"), "test", access=settings_for(data).access(url.addresses)))
+        asyncio.run(
+            MetaClient.connect(url := VolumeUrl.parse(f"{data}@v9"), "test", access=settings_for(data).access(url.addresses))
+        )
     snapshot.release(data, "v1", "job")
     volume.release_snapshot("data", "v1", "job")
     volume.delete_snapshot("data", "v1")
