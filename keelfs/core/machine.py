@@ -222,6 +222,7 @@ def _in_order(
         if preserver is not None and type(item.op) is Repair:  # it would write the accounts of earlier items as its own
             accounting.settle()
             preserver.save()
+        accounting.is_journaled = bool(item.at_ns)
         result = _apply_item(txn, version, times, accounting, item, refusal(item) if refusal else None)
         if preserver is not None:
             # A repair mends the snapshots that share the damaged keys, too.

@@ -7,7 +7,8 @@ Invariant L3:
 
 The leader checks this before it grants a lease, before it accepts another change, and before it answers a leaseholder. If the
 headroom is too small, the leaseholders return their leases. So close to a limit the service decides every change, and quotas
-stay exact. Soft limits count like hard ones.
+stay exact. Soft limits count like hard ones. What snapshots keep can grow by any amount at once. It ends leases here, but
+refuses no change from a journal (core/space/budgets.py).
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from keelfs.client.lease import demand, local_state
 from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from keelfs.client.session.events import RECONNECTED
 from keelfs.core import footprint, reads
+from keelfs.core.entry import SetAttrValid
 from keelfs.core.tree import inode_creation
 from keelfs.metaserver.lease import headroom
 from keelfs.metaserver.session.endings import MOVED
@@ -68,6 +69,22 @@ async def test_a_recall_takes_only_the_directory_that_is_needed(both: Scene) -> 
         await both.one.mkdir(path)
     assert await both.two.find("top/a")
     assert [await both.one.holds(path) for path in ("top", "top/a", "top/b")] == [False, False, True]
+
+
+@pytest.mark.parametrize("creator", ["one", "two"])
+async def test_a_snapshot_has_what_a_holder_has_answered_and_leaves_it_its_lease(both: Scene, creator: str) -> None:
+    top, old = await both.two.ino("d"), {name: os.urandom(9000) for name in "abc"}  # one pack
+    await both.one.mkdir("d/held")
+    for name, data in old.items():
+        await both.one.write(f"d/held/{name}", data)
+    await getattr(both, creator).meta.change(pb.Request(create_snapshot={"ino": top, "name": b"v1"}))
+    assert await both.one.holds("d/held/a")
+    await both.one.write("d/held/a", b"new")
+    await both.one.unlink("d/held/b")
+    for mount in (both.one, both.two):
+        assert {name: await mount.read(f"d/.snapshots/v1/held/{name}") for name in old} == old
+        assert await mount.read("d/held/a") == b"new"
+        await both.one.sync()
 
 
 async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both: Scene) -> None:
@@ -258,6 +275,30 @@ async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.Mon
         await mount.mkdir(path)
         assert await mount.holds(path)
     assert sum(await asyncio.gather(*[fill(mount, path, bytes(1 << 14)) for mount, path in places])) == fit
+
+
+async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_answered(both: Scene) -> None:
+    """Files leave the quota after a snapshot. Their removal charges it, and no headroom has foreseen that."""
+    await both.two.mkdir("q")
+    await both.limit("q", bytes=512 * MIB)
+    for name in "abc":
+        await both.two.write(f"q/{name}")
+        first = (await both.two.meta.change(pb.Request(lease_ids={"kind": 2, "count": 7}))).first
+        slices = [pb.NewSlice(chunk=n, slice=first + n, size=64 * MIB, len=64 * MIB) for n in range(7)]
+        await both.two.meta.change(pb.Request(commit_slices={"ino": await both.two.ino(f"q/{name}"), "slices": slices}))
+        await both.two.meta.change(pb.Request(create_snapshot={"ino": await both.two.ino("q"), "name": name.encode()}))
+        await both.two.rename(f"q/{name}", f"d/{name}")
+    await both.one.mkdir("q/held")
+    await both.one.write("q/held/first", b"reserves room for further writes")
+    await both.one.sync()
+    for name in "abc":
+        await both.two.meta.change(pb.Request(setattr={"ino": await both.two.ino(f"d/{name}"), "valid": SetAttrValid.SIZE}))
+    assert await both.one.holds("q/held")
+    await both.one.write("q/held/f", b"answered")
+    await both.one.sync()
+    assert await both.two.read("q/held/f") == b"answered"
+    with pytest.raises(FsError, match="EDQUOT"):
+        await both.one.write("q/held/g", b"refused")
 
 
 async def test_a_large_change_does_not_take_the_room_of_a_holder(both: Scene) -> None:

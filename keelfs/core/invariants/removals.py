@@ -57,7 +57,7 @@ def differences(state: State) -> Differences:
         snapshot = catalog.decode(value)
         if space := state.get(keys.snapshot_space(snapshot.volume, snapshot.number)):
             for account in map(keys.tree, snapshot.payers):
-                sums[account] = sums.get(account, Budget(snapshot.volume)).plus(Stage.ORPHAN, catalog.decode_space(space))
+                sums[account] = sums.get(account, Budget(snapshot.volume)).plus_saved(catalog.decode_space(space))
     counted |= {keys.budget(account): budgets.encode_budget(one) for account, one in sums.items() if not one.is_void}
     for key, value in chain(state.pairs(keys.BUDGET), state.pairs(keys.QUEUE)):
         if (right := counted.pop(key, None)) != value:

@@ -141,11 +141,12 @@ class _Volume:
 
 
 class UsageAccounting:
-    """All accounts that one entry touches."""
+    """All accounts that one entry touches. `is_journaled`: the current item comes from a mount's journal."""
 
     def __init__(self, txn: WriteTxn, now_ns: int) -> None:
         self._txn = txn
         self._now_ns = now_ns
+        self.is_journaled = False
         self._volumes: dict[int, _Volume] = {}
         self._trees: dict[int, _Account] = {}
         self._paths: dict[int, dict[int, _Account]] = {}  # see `_path`; cleared when a directory moves
@@ -232,13 +233,20 @@ class UsageAccounting:
         if not account.parent:  # no other directory holds more
             _require_countable(account, more)
         note = ""
-        if orphans and account.limits is not None and (value := self._txn.get(keys.budget(keys.tree(number)))):
-            size, inodes = budgets.overhang(budget := budgets.decode_budget(value), account.limits)
+        if orphans and account.limits is not None and (budget := self._budget(keys.tree(number))) is not None:
+            size, inodes = budgets.overhang(budget, account.limits)
             more = more.plus(Cost(size if more.bytes > 0 else 0, inodes if more.files + more.dirs > 0 else 0))
             # Results are part of the state, so the text of a volume that never had a snapshot must stay that of format 7.
             if (size or inodes) and self._txn.get(keys.snapshot_head(budget.volume, 0)) is not None:
                 note = f"; {budgets.kept_text(budget)}"
         self._require(account, more, keys.TREE, number, note)
+
+    def _budget(self, account: bytes) -> budgets.Budget | None:
+        """An account's budget as it counts against the current item."""
+        if (value := self._txn.get(keys.budget(account))) is None:
+            return None
+        budget = budgets.decode_budget(value)
+        return budget.plus_saved(budget.saved, -1) if self.is_journaled else budget
 
     def require_height(self, ino: int, levels: int) -> None:
         """ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large after
@@ -523,7 +531,7 @@ class UsageAccounting:
             found = [budgets.find(self._txn, ino) for chain in chains for ino in chain] if has_trash else []
             removals = [one for one in found if one is not None and one.stage is Stage.KEPT]
         for key in {key for removal in removals if removal is not None for key in removal.accounts}:
-            account, budget = self._by_key(key), budgets.of_account(self._txn, key)
+            account, budget = self._by_key(key), self._budget(key) or budgets.Budget(inode.volume)
             if account is not None and (limits := account.limits) is not None and limits.quota.bytes:
                 unevicted = budgets.excess(budget.kept, limits.budget).bytes if inode.nlink else 0
                 over = budgets.overhang(budget, limits, more_bytes + unevicted).bytes

@@ -13,6 +13,8 @@ Rules
  - A removal is permanent if it is larger than a budget, or if a whole quota more than the budget still waits for eviction.
  - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
  - What snapshots keep counts with the orphans. In a volume with a capacity, the budget of its root has the sum.
+ - It does not count against a change from a journal. A mount has answered that already, and no headroom could cover it: one
+   written byte saves a whole chunk, and the file may have left the directory.
 """
 
 from __future__ import annotations
@@ -33,6 +35,8 @@ NOTHING: Final = Usage(0, 0)
 
 _REMOVAL: Final = struct.Struct(">BBIQQQQ")
 _BUDGET: Final = struct.Struct(">BIQQQQQ")
+#: Follows a budget only if snapshots keep something.
+_SAVED: Final = struct.Struct(">QQ")
 _ACCOUNT_KEY_BYTES: Final = {keys.TREE: len(keys.tree(0)), keys.OWNER: len(keys.owner(0, keys.USER, 0))}
 
 
@@ -61,21 +65,25 @@ class Removal(NamedTuple):
 
 class Budget(NamedTuple):
     """`kept`: in the trash. `other`: a volume's detached trees, or a directory's orphans. `turns`: how many removals a volume
-    has queued."""
+    has queued. `saved`: the part of `other` that snapshots keep."""
 
     volume: int
     kept: Usage = NOTHING
     other: Usage = NOTHING
     turns: int = 0
+    saved: Usage = NOTHING
 
     def plus(self, stage: Stage, more: Usage, sign: int = 1) -> Budget:
         if stage is Stage.KEPT:
-            return Budget(self.volume, plus(self.kept, more, sign), self.other, self.turns)
-        return Budget(self.volume, self.kept, plus(self.other, more, sign), self.turns)
+            return Budget(self.volume, plus(self.kept, more, sign), self.other, self.turns, self.saved)
+        return Budget(self.volume, self.kept, plus(self.other, more, sign), self.turns, self.saved)
+
+    def plus_saved(self, more: Usage, sign: int = 1) -> Budget:
+        return Budget(self.volume, self.kept, plus(self.other, more, sign), self.turns, plus(self.saved, more, sign))
 
     @property
     def is_void(self) -> bool:
-        return self[1:] == (NOTHING, NOTHING, 0)
+        return self[1:] == (NOTHING, NOTHING, 0, NOTHING)
 
 
 def plus(one: Usage, other: Usage, sign: int = 1) -> Usage:
@@ -104,16 +112,18 @@ def decode_removal(value: bytes) -> Removal:
 
 
 def encode_budget(one: Budget) -> bytes:
-    if min(*one.kept, *one.other) < 0:
+    if min(*one.kept, *one.other, *one.saved) < 0:
         raise CorruptState(f"a budget would be {one}")
-    return _BUDGET.pack(codec.VERSION, one.volume, *one.kept, *one.other, one.turns)
+    saved = b"" if one.saved == NOTHING else _SAVED.pack(*one.saved)
+    return _BUDGET.pack(codec.VERSION, one.volume, *one.kept, *one.other, one.turns) + saved
 
 
 def decode_budget(value: bytes) -> Budget:
-    if len(value) != _BUDGET.size or value[0] != codec.VERSION:
+    if len(value) - _BUDGET.size not in (0, _SAVED.size) or value[0] != codec.VERSION:
         raise CorruptState("not a budget")
-    _, volume, size, inodes, other_size, other_inodes, turns = _BUDGET.unpack(value)
-    return Budget(volume, Usage(size, inodes), Usage(other_size, other_inodes), turns)
+    _, volume, size, inodes, other_size, other_inodes, turns = _BUDGET.unpack_from(value)
+    saved = NOTHING if len(value) == _BUDGET.size else Usage._make(_SAVED.unpack_from(value, _BUDGET.size))
+    return Budget(volume, Usage(size, inodes), Usage(other_size, other_inodes), turns, saved)
 
 
 # --- reading ------------------------------------------------------------------------------------------------------------
@@ -186,7 +196,7 @@ def add(txn: WriteTxn, ino: int, one: Removal) -> None:
     payers = one.accounts if one.stage is Stage.KEPT else one.payers
     if one.stage is Stage.KEPT:
         ledger = keys.ledger(one.volume)
-        volume, kept, other, turns = of_account(txn, ledger, one.volume)
+        volume, kept, other, turns, _ = of_account(txn, ledger, one.volume)
         one = Removal(Stage.KEPT, volume, turns + 1, *one[3:])
         txn.put(keys.budget(ledger), encode_budget(Budget(volume, plus(kept, one.weight), other, one.turn)))
         for account in (ledger, *payers):
@@ -214,13 +224,17 @@ def reweigh(txn: WriteTxn, ino: int, one: Removal, weight: Usage) -> None:
 
 def charge(txn: WriteTxn, volume: int, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
     """Count what a snapshot keeps. It counts as an orphan does."""
-    _count(txn, Removal(Stage.ORPHAN, volume, 0, 0, weight, ()), accounts, weight, sign)
+    for account in accounts:
+        _store(txn, account, of_account(txn, account, volume).plus_saved(weight, sign))
 
 
 def _count(txn: WriteTxn, one: Removal, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
     for account in accounts:
-        budget = of_account(txn, account, one.volume).plus(one.stage, weight, sign)
-        if budget.is_void:
-            txn.delete(keys.budget(account))
-        else:
-            txn.put(keys.budget(account), encode_budget(budget))
+        _store(txn, account, of_account(txn, account, one.volume).plus(one.stage, weight, sign))
+
+
+def _store(txn: WriteTxn, account: bytes, budget: Budget) -> None:
+    if budget.is_void:
+        txn.delete(keys.budget(account))
+    else:
+        txn.put(keys.budget(account), encode_budget(budget))
