@@ -69,12 +69,13 @@ class Copying:
     # --- new slices ---
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
-        """Record the new slices of an applied entry of the source. Later entries may be applied already: what counts is where
-        files are now."""
+        """Record the new slices of the source's entries that were just applied. What counts is where files are now, and in
+        the snapshots of these entries. Older snapshots have none of this data."""
         at = mirror.find(self._txn)
         if at is None or at.store is None:
             return
-        wanted = Chosen(self._txn, at.store.only)
+        created = [got.first for item, got in zip(items, results, strict=True) if type(item.op) is ops.CreateSnapshot]
+        wanted = Chosen(self._txn, at.store.only, min(filter(None, created), default=None))
         for item, result in zip(items, results, strict=True):
             op = item.op
             if result.errno or result.again:
@@ -113,11 +114,13 @@ class Copying:
         return None if value is None else codec.decode_inode(ino, value)
 
     def _bring(self, wanted: Chosen, ino: int) -> None:
-        """Record the slices of an existing inode that was moved to where data is copied, if it is still there."""
-        inode = self._inode(ino)
+        """Record the slices of an existing inode that was moved to where data is copied, if it is still there or a
+        snapshot has it there."""
+        saved = wanted.saved_inode(ino)
+        inode = self._inode(ino) or saved
         if inode is None or not wanted.has(inode):
             return
-        if inode.is_dir:
+        if inode.is_dir or saved is not None:
             self._forget()
             return
         found: dict[int, int] = {}

@@ -16,7 +16,7 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
-from keelfs.core.cluster.chosen import Chosen, Part
+from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Inode
@@ -50,12 +50,9 @@ def pieces(view: View, *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUs
         found = [one for one in extents.slices(history.chunk_of(key, value) or extents.EMPTY) if not one.inline]
         piece.used.extend([one.slice for one in found])
         if copies and found:
-            if key[:1] == keys.VERSION:  # the file may have been in a chosen directory, wherever it is now
-                volume = history.decode_saved(value).volume
-                volume = 0 if wanted.part(volume) is Part.NONE else volume
-            elif keys.number_at(key) != ino:
+            if keys.number_at(key) != ino:
                 ino = keys.number_at(key)
-                inode = _inode(view, ino)
+                inode = _inode(view, ino, wanted)
                 volume = inode.volume if wanted.has(inode) else 0
             piece.sizes.extend([one.size for one in found])
             piece.volumes.extend([volume] * len(found))
@@ -66,8 +63,9 @@ def pieces(view: View, *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUs
     yield piece
 
 
-def _inode(view: View, ino: int) -> Inode:
+def _inode(view: View, ino: int, wanted: Chosen) -> Inode:
     value = view.get(keys.inode(ino))
-    if value is None:
+    inode = wanted.saved_inode(ino) if value is None else codec.decode_inode(ino, value)
+    if inode is None:
         raise CorruptState(f"inode {ino} has chunks and is not there")
-    return codec.decode_inode(ino, value)
+    return inode

@@ -51,21 +51,26 @@ class Site:
         return e.CommitSlices(ino, (e.NewSlice(0, self.next * SIZE, self.next, SIZE, 0, SIZE),), 0, False)
 
     def record(self, *changes: Any) -> None:
-        """Records that are in one entry of the mirror's log: all are applied when the first is told."""
-        applied = [(Item(self.world.session, 0, 0, op), self.world.do(op)) for op in changes]
-        for item, result in applied:
-            self.copying.observe([item], [result])
+        """Records that are in one entry of the mirror's log: all are applied before they are told."""
+        self.tell([(op, self.world.do(op)) for op in changes])
+
+    def tell(self, applied: list[tuple[Any, e.Result]]) -> None:
+        self.copying.observe([Item(self.world.session, 0, 0, op) for op, _ in applied], [result for _, result in applied])
 
     def copy(self) -> None:
         told = self.copying.arrived(self.position)
         self.position = told.position
         if told.missed:
             self.looks += 1
-            view: Any = SimpleNamespace(get=self.world.txn.get, scan=self.world.txn.scan, index=self.world.index)
-            for piece in pieces(view, copies=True):
-                self.copied |= {one for one, volume in zip(piece.used, piece.volumes, strict=True) if volume}
+            self.copied |= self.listed()
         else:
             self.copied |= set(told.slices)
+
+    def listed(self) -> set[int]:
+        """What a full scan copies."""
+        view: Any = SimpleNamespace(get=self.world.txn.get, scan=self.world.txn.scan, index=self.world.index)
+        found = pieces(view, copies=True)
+        return {one for piece in found for one, volume in zip(piece.used, piece.volumes, strict=True) if volume}
 
     def below(self, top: Any) -> set[int]:
         """The slices of all files below a directory, found by walking down."""
@@ -113,17 +118,48 @@ def a_change(site: Site, chance: random.Random) -> Any:
 
 @given(st.integers(0, 10**9))
 def test_what_lies_below_the_directory_is_always_copied(seed: int) -> None:
-    chance, site = random.Random(seed), Site()
+    chance, site, kept = random.Random(seed), Site(), set[int]()
     for _ in range(40):
         changes = []
         for _ in range(chance.choice([1, 1, 3])):
             op = a_change(site, chance)
-            changes.append((Item(site.world.session, 0, 0, op), site.world.do(op)))
-        for item, result in changes:
-            site.copying.observe([item], [result])
+            if chance.random() < 0.1:
+                op = e.CreateSnapshot(chance.choice([site.world.root, site.chosen]), b"%d" % site.world.index, ROOT)
+            changes.append((op, result := site.world.do(op)))
+            if isinstance(op, e.CreateSnapshot) and not result.errno:
+                kept |= site.below(site.chosen)
+        site.tell(changes)
         if chance.random() < 0.5:
             site.copy()
-            assert site.below(site.chosen) <= site.copied
+            assert site.below(site.chosen) | kept <= site.copied
+    assert kept <= site.listed()
+
+
+@pytest.mark.parametrize("way_out", ["file", "directory", "link", "removal"])
+@pytest.mark.parametrize("way_in", ["write", "rename"])
+def test_what_only_a_snapshot_has_below_the_directory_is_copied_and_nothing_else(way_in: str, way_out: str) -> None:
+    site = Site()
+    root, folder = site.world.root, site.made(e.MkDir(site.chosen, b"d", 0o755, 0, ROOT))
+    other = site.made(e.Create(root, b"other", 0o644, 0, True, ROOT))
+    file = site.made(e.Create(folder if way_in == "write" else root, b"f", 0o644, 0, True, ROOT))
+    site.record(site.write(other))
+    comes = site.write(file)
+    if way_in == "rename":
+        site.record(comes)
+        comes = e.Rename(root, b"f", folder, b"f", 0, ROOT)
+    linked = [e.Link(file, root, b"second", ROOT)] if way_out == "link" else []
+    leaves = {
+        "file": [e.Rename(folder, b"f", root, b"f", 0, ROOT)],
+        "directory": [e.Rename(site.chosen, b"d", root, b"d", 0, ROOT)],
+        "link": [e.Unlink(folder, b"f", ROOT)],
+        "removal": [e.Unlink(folder, b"f", ROOT), e.Reap((file,), 10), e.RmDir(site.chosen, b"d", ROOT)],
+    }[way_out]
+    emptied = e.SetAttr(other, e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT)
+    site.record(comes, *linked, e.CreateSnapshot(root, b"v1", ROOT), *leaves, emptied)
+    site.copy()
+    assert (site.below(site.chosen), site.below(root) - {3}) == (set(), set())
+    assert (site.world.txn.get(keys.inode(file)) is None) == (way_out == "removal")
+    assert site.copied == site.listed() == {3}
 
 
 def test_other_files_are_copied_when_they_are_moved_there_and_not_before() -> None:

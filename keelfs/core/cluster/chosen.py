@@ -3,16 +3,21 @@
 A choice is a tuple of strings: VOLUME, or VOLUME/INODE for a directory, which stays chosen if it is renamed or moved. An empty
 choice means everything. A file is below a directory if any of its names is. A file without a name is below none. One with
 names in more directories than one walk reaches is always copied.
+
+What a snapshot has below a directory counts as below it too. The walk follows the saved parents besides the live ones, whichever
+snapshots they belong to. That may copy too much, but never too little.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from keelfs.core import codec, keys
 from keelfs.core.inode import ancestors
 from keelfs.core.model import Inode
+from keelfs.core.snapshots import history
 from keelfs.core.txn import ReadTxn
 
 
@@ -36,15 +41,21 @@ def directories(choice: Sequence[str]) -> dict[str, int]:
 
 
 class Chosen:
-    """A choice evaluated on one state, which may not change meanwhile."""
+    """A choice evaluated on one state, which may not change meanwhile. The snapshots from the number `since` on count; None: none."""
 
-    def __init__(self, txn: ReadTxn, choice: Sequence[str]) -> None:
+    def __init__(self, txn: ReadTxn, choice: Sequence[str], since: int | None = 0) -> None:
+        self._since = since
         self._txn = txn
         self._choice = choice
         self._parts: dict[int, Part] = {}
         self._below = dict.fromkeys(
             directories(choice).values(), True
         )  # directory -> whether it is chosen or below a chosen one
+
+    def saved_inode(self, ino: int) -> Inode | None:
+        """An inode as a snapshot has it, if it has changed since. It may be gone."""
+        value = next(self._saved(keys.inode(ino)), None)
+        return None if value is None else codec.decode_inode(ino, value)
 
     def has(self, inode: Inode) -> bool:
         """Whether this file's data is copied."""
@@ -56,7 +67,10 @@ class Chosen:
         if inode.nlink > ancestors.REACH and not inode.is_dir:
             return True
         limit = len(self._below) + ancestors.REACH
-        return any(len(self._below) > limit or self.has_directory(one) for one in ancestors.parents_of(self._txn, inode))
+        parents = chain(ancestors.parents_of(self._txn, inode), self._saved_parents(inode.ino))
+        return any(
+            count > ancestors.REACH or len(self._below) > limit or self.has_directory(one) for count, one in enumerate(parents)
+        )
 
     def part(self, volume: int) -> Part:
         if volume not in self._parts:
@@ -67,12 +81,30 @@ class Chosen:
         return self._parts[volume]
 
     def has_directory(self, ino: int) -> bool:
-        """Whether a directory is chosen or below a chosen one. False if it no longer exists."""
-        passed = []
-        while ino and ino not in self._below:
-            passed.append(ino)
-            value = self._txn.get(keys.inode(ino))
-            ino = codec.decode_inode(ino, value).parent if value is not None else 0
-        found = self._below.get(ino, False)
-        self._below.update(dict.fromkeys(passed, found))
-        return found
+        """Whether a directory is chosen or below a chosen one. False if neither the live state nor a snapshot has it."""
+        children, pending = {ino: 0}, [ino]  # by directory: the one from which the walk came
+        while pending:
+            at = pending.pop()
+            if self._below.get(at):
+                while at := children[at]:
+                    self._below[at] = True
+                return True
+            if at and at not in self._below:
+                value = self._txn.get(keys.inode(at))
+                new = {0 if value is None else codec.inode_parent(value), *self._saved_parents(at)} - children.keys()
+                children |= dict.fromkeys(new, at)
+                pending += new
+        self._below |= dict.fromkeys(children, False)
+        return False
+
+    def _saved_parents(self, ino: int) -> Iterator[int]:
+        if self._since is None or self._txn.get(keys.history(ino)) is None:
+            return
+        yield from set(map(codec.inode_parent, self._saved(keys.inode(ino))))
+        for key, _ in self._txn.scan(keys.versions_of_all(keys.links(ino))):
+            yield keys.number_at(keys.of_version(key)[0], 9)
+
+    def _saved(self, key: bytes) -> Iterator[bytes]:
+        if self._since is not None:
+            pairs = self._txn.scan(keys.versions(key), keys.version(key, max(self._since - 1, 0)))
+            yield from filter(None, (history.saved_value(value) for _, value in pairs))
