@@ -37,6 +37,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
+from keelfs.core.snapshots import catalog, namespace
 from keelfs.metaserver.admin.dumps import beginning
 from keelfs.objects import block, ownership
 from keelfs.objects.cloud.bucket import Bucket
@@ -237,6 +238,42 @@ async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
             beyond = pb.ReadBlock(ino=own, slice=number, start=start, length=length)
             assert (await scene.eve.read(read_block=beyond)).errno == errno.ESTALE
         assert await contents(await scene.opened(own)) == b"own"
+
+
+async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scene: Scene) -> None:
+    admin, eve = scene.admin, scene.eve
+    first, second, own, private = [await scene.file(scene.home, mode) for mode in (0o644, 0o644, 0o644, 0o600)]
+    outside = await scene.file(admin.root)
+    whole = await scene.pack({first: b"first", second: b"second"})
+    mixed = await scene.pack({own: b"own", outside: b"secret"})
+    hidden = await scene.pack({private: b"private"})
+    made = [await admin.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"v1")) for ino in (scene.home, admin.root)]
+    mine, above = [catalog.slot_of(one.first) for one in made]
+    for ino in (first, second, own, private, outside):
+        await scene.truncate(ino, 0)
+    ino_of(await admin.change(setattr=pb.SetAttr(ino=private, valid=SetAttrValid.MODE, mode=0o644)))
+    ino_of(await admin.change(link=pb.Link(ino=outside, parent=scene.home, name=b"shared later")))
+    for slot, ino, number, code, urls in (
+        (mine, first, whole, 0, 1),
+        (mine, own, mixed, 0, 0),
+        (mine, private, hidden, errno.EACCES, 0),
+        (mine, outside, mixed, errno.ENOENT, 0),
+        (above, outside, mixed, errno.ENOENT, 0),
+        (above, first, whole, errno.ENOENT, 0),
+        (0, first, whole, errno.ESTALE, 0),
+    ):
+        fields = {"ino": namespace.number_in(slot, ino), "slice": number}
+        answer = await eve.read(file_urls=pb.FileUrls(**fields))
+        assert (answer.errno, len(answer.urls)) == (code, urls), (slot, ino)
+        if not code:  # a cache group asks this before it gives a block to another member
+            assert (await eve.read(file_urls=pb.FileUrls(**fields, check=True))).count == urls
+        assert (await eve.read(read_block=pb.ReadBlock(**fields, start=3, length=1))).errno == (
+            errno.ESTALE if ino == own else code
+        )
+    for ino, data in ((second, b"second"), (own, b"own")):
+        assert await contents(await scene.opened(namespace.number_in(mine, ino))) == data
+    assert not (await admin.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].first))).errno
+    assert (await eve.read(file_urls=pb.FileUrls(ino=namespace.number_in(mine, first), slice=whole))).errno == errno.ENOENT
 
 
 async def test_a_confined_mount_reads_what_is_overwritten_and_compacted(scene: Scene) -> None:

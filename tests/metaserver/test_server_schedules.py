@@ -7,17 +7,22 @@ import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import grpc
 import pytest
 import pytest_asyncio
 
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys
+from keelfs.core.cluster import formats
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.schedule import UNDO
 from keelfs.metaserver.admin import status
 from keelfs.metaserver.background import schedules
+from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.activity.scraping import scrape
+from tests.metaserver.fake_cluster import cluster
+from tests.metaserver.mirrored import equal, promote, sites
 from tests.metaserver.stream_peer import Harness, Peer, ino_of, serving
 from tests.waiting import until
 
@@ -155,3 +160,60 @@ async def test_the_leader_starts_the_task(tmp_path: Path, monkeypatch: pytest.Mo
         peer = await harness.peer()
         assert not (await peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=peer.root, daily=1, weekly=1))).errno
         await until(lambda: len(list(harness.server.store.scan(keys.SNAPSHOT))) == 2)
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+async def test_a_new_leader_creates_what_the_old_one_had_begun_exactly_once(tmp_path: Path, is_logged: bool) -> None:
+    async with cluster(tmp_path) as nodes:
+        peer = await nodes["n1"].peer()
+        old = Scene(nodes["n1"], peer, peer.root)
+        assert not (await old.call(ops.RaiseFormat(formats.NEWEST))).errno
+        assert not await old.keep(2)
+        await peer.send(pb.ClientFrame(detach=True))
+        await peer.ending()
+        nodes.log.quorum = False
+        turn = asyncio.create_task(old.later(0))
+        await until(lambda: nodes.log.pending)
+        nodes.log.quorum = True
+        nodes.log.lead("n2", keep=is_logged)
+        assert len(await turn) == is_logged
+        new = Scene(nodes["n2"], peer, peer.root)
+        (first,) = await new.later(0)
+        assert (await new.later())[0] == first
+
+
+async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_promoted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[schedules.Schedules] = []
+
+    async def run(task: schedules.Schedules) -> None:
+        started.append(task)
+        await asyncio.Event().wait()
+
+    async def back_up(harness: Harness, name: str) -> set[str]:
+        async with harness.admin_stub() as stub:
+            return set((await stub.BackupSnapshots(admin_pb2.BackupSnapshotsRequest(volume="vol", create=[name]))).ages_s)
+
+    monkeypatch.setattr(schedules.Schedules, "run", run)
+    async with sites(tmp_path, "away") as (source, copy):
+        peer = await source.peer()
+        old = Scene(source, peer, ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755))))
+        assert not await old.keep(1)
+        await peer.send(pb.ClientFrame(detach=True))
+        await peer.ending()
+        (first,) = await old.later(0)
+        assert await back_up(source, "before") == {"before"}
+        with pytest.raises(grpc.aio.AioRpcError, match="mirror"):
+            await back_up(copy, "refused")
+        await equal(source, copy)
+        assert len(started) == 1
+        await promote(copy)
+        await until(lambda: len(started) == 2)
+        assert await old.later() == [first]
+        new = Scene(copy, peer, old.ino)
+        assert await new.later(0) == [first]
+        assert [one.number > first.number for one in await new.later()] == [False, True]
+        assert first not in await new.later()
+        assert await back_up(copy, "after") == {"before", "after"}
+        assert invariants.check(new.store) == []

@@ -392,7 +392,7 @@ def clone(place: Place) -> Check:
 
 def snapshots(place: Place) -> Check:
     """Of the place, and of a directory in it. Then live files are overwritten and removed, so only snapshots have their data.
-    Each check creates a snapshot of what the other feature has done, and deletes it again."""
+    One of their files stays open. Each check creates a snapshot of what the other feature has done, and deletes it again."""
     volume, folder = place.stage.volume, place.here / "versioned"
     folder.mkdir()
     sizes = {"inline": 100, "packed": 9000, "block": 1_100_000}
@@ -407,8 +407,11 @@ def snapshots(place: Place) -> Check:
         os.truncate(folder / name, 0)  # the trash would keep the data
     (folder / "packed").rename(place.here.parent / f"{place.name}.packed").unlink()  # elsewhere, or `restore` brings it back
     place.write(3000, os.urandom(6000))
+    fd = place.open(folder / ".snapshots" / "inner" / "block", os.O_RDONLY)
 
     def check(place: Place) -> None:
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        assert os.pread(fd, 2 * sizes["block"], 0) == contents["block"]
         name = f"passing{next(numbers)}"
         volume.create_snapshot(place.name, name)
         assert (place.there / ".snapshots" / name / "file").read_bytes() == place.contents

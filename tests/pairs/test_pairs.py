@@ -8,17 +8,34 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from _pytest.mark import ParameterSet
 
+from keelfs.client.warmup.requests import Action, Answer, name_of
+from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.cluster import keelfs
+from tests.fuse.inode_flags import set_flags
 from tests.kernel_caches import sync_file_system
-from tests.pairs.events import EVENTS, Event, failover, killed_server, killed_worker, new_keys, start_mirror
+from tests.pairs.events import (
+    EVENTS,
+    Event,
+    another_store,
+    compaction_of_all,
+    failover,
+    garbage_collection,
+    killed_server,
+    killed_worker,
+    new_keys,
+    start_mirror,
+)
 from tests.pairs.features import (
     FEATURES,
+    FLAGGED,
     NO_PAIRS,
     Check,
     Feature,
@@ -203,3 +220,68 @@ def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
         assert seen_in_snapshots(source.cluster.mount("reader", url=mirror.url)) == wanted
         source.cluster.unmount("reader")
         source.run("fsck", mirror.url)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
+def test_a_snapshot_alone_keeps_what_every_feature_has_made(
+    home: Path, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
+) -> None:
+    """In a pair, live files still have most of the data, and mounts have cached it. Here neither is so."""
+    if is_encrypted:
+        keelfs("volume", "key", "create", home / "key")
+        monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home) as stage:
+        stage.start()
+        in_use, top = use_all(stage), stage.tops[1]
+        sync_file_system(*stage.tops)
+        wanted = {path.name: seen(path) for path in top.iterdir() if path.name != ".trash"}
+        stage.volume.create_snapshot(".", "all")
+        for place, _ in in_use:
+            place.held.close()
+        for name in FLAGGED:
+            set_flags(top / "in-use-inode_flags" / name, 0)
+        (top / "removed").mkdir()
+        for name in wanted:
+            (top / name).rename(top / "removed" / name)
+        stage.run("file", "remove", "--skip-trash", "--wait", top / "removed")
+        old_store = Path(stage.cluster.store.removeprefix("file://"))
+        for event in (*[new_keys] * is_encrypted, compaction_of_all, garbage_collection, another_store):
+            event(stage)
+        shutil.rmtree(old_store)
+        then = stage.cluster.mount("cold") / ".snapshots" / "all"
+        assert {path.name: seen(path) for path in then.iterdir()} == wanted
+        stage.is_whole()
+
+
+@pytest.mark.soak
+def test_open_files_of_a_snapshot_outlast_a_takeover_with_passthrough_in_a_cache_group(home: Path) -> None:
+    with Stage(home, takeover=True, group=True) as stage:
+        stage.start()
+        wait_for(lambda: [one["cache_group_members"] for one in stage.cluster.status()["sessions"]].count(2) == 2, "the group")
+        place, old = stage.place("open"), os.urandom(8 * FILE_BYTES_MIN)
+        stage.held.enter_context(place.held)
+        names = ("copied", "plain")
+        for name in names:
+            (place.here / name).write_bytes(old)
+        stage.volume.create_snapshot(place.name, "v1")
+        then = place.here / ".snapshots" / "v1"
+        for name in names:
+            (place.there / name).write_bytes(old[::-1])
+        for folder in (then, place.here):
+            os.getxattr(folder / "copied", name_of(Action.FINISH, 0))
+        has_copies = [Answer.decode(os.getxattr(one / "copied", name_of(Action.CHECK, 0))).copies for one in (then, place.here)]
+        assert has_copies[0] == has_copies[1]  # the kernel may lack passthrough
+        fds = [place.open(then / name, os.O_RDONLY) for name in names]
+        killed_worker(stage)
+        assert [os.pread(fd, len(old), 0) == old for fd in fds] == [True, True]
+        assert (place.there / ".snapshots" / "v1" / "plain").read_bytes() == old
+        assert (place.here / "copied").read_bytes() == old[::-1]
+        stage.volume.delete_snapshot(place.name, "v1")
+        killed_worker(stage)
+        stage.volume.create_snapshot(place.name, "v1")
+        assert (then / "copied").read_bytes() == old[::-1]
+        for fd in fds:
+            with contextlib.suppress(OSError):
+                assert os.pread(fd, 100, 0) == old[:100]
+        stage.is_whole()
