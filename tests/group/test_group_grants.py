@@ -13,6 +13,8 @@ from keelfs.client.blocks.url_source import Place
 from keelfs.client.group.protocol import Op, Request
 from keelfs.client.group.relay import Transfer
 from keelfs.core.access.grant import Mode
+from keelfs.core.entry import SetAttrValid
+from keelfs.core.snapshots import catalog, namespace
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.protos import meta_pb2 as pb
@@ -60,6 +62,22 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
                 for ref, _place in (foreign, mixed_pack):
                     assert await owner.holdings.keep(ref, [scene.held(ref, scene.encoded(ref, scene.payloads[ref]))])
             assert not member.peers.avoided
+
+
+async def test_an_owner_gives_out_what_only_the_tenants_snapshot_keeps(home: Path) -> None:
+    async with staged(home, tls=True) as scene:
+        admin = await scene.served.peer()
+        team = await mkdir(admin, b"team")
+        await scene.site.grant("team", path=b"team")
+        owner, member = await scene.group(1, 0, identity="team", path="team")
+        entry = member.membership.members[owner.membership.key]
+        for top in (team, admin.root):
+            ref, live = await files(scene, admin, top)
+            number = (await admin.change(create_snapshot=pb.CreateSnapshot(ino=top, name=b"v1"))).first
+            ino_of(await admin.change(setattr=pb.SetAttr(ino=live.ino, valid=SetAttrValid.SIZE)))
+            then = Place(namespace.number_in(catalog.slot_of(number), live.ino), 0)
+            answers = [await member.peers.ask(entry, Request(Op.DIRECT, ref, one), Transfer(2 * BLOCK)) for one in (live, then)]
+            assert answers == [False, top == team]
 
 
 async def test_tenants_do_not_share_a_group(home: Path) -> None:

@@ -205,7 +205,9 @@ def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
         wanted = seen_in_snapshots(source.tops[1])
         assert len(wanted) == 2
         mirror = start_mirror(source, "promoted")
+        assert "is a mirror" in mirror.keelfs("volume", "backup", "run", mirror.url, check=False).stderr
         keelfs("mirror", "promote", mirror.address, "--yes")
+        mirror.keelfs("volume", "backup", "run", mirror.url)
         file = source.cluster.mount("writer", url=mirror.url) / place.name / "file"
 
         def overwritten() -> bool:

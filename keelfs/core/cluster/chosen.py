@@ -4,8 +4,8 @@ A choice is a tuple of strings: VOLUME, or VOLUME/INODE for a directory, which s
 choice means everything. A file is below a directory if any of its names is. A file without a name is below none. One with
 names in more directories than one walk reaches is always copied.
 
-What a snapshot has below a directory counts as below it too. The walk follows the saved parents besides the live ones, whichever
-snapshots they belong to. That may copy too much, but never too little.
+What a snapshot has below a directory counts as below it too. The walk follows the saved parents besides the live ones,
+whichever snapshots they belong to. That may copy too much, but never too little.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ def directories(choice: Sequence[str]) -> dict[str, int]:
 
 
 class Chosen:
-    """A choice evaluated on one state, which may not change meanwhile. The snapshots from the number `since` on count; None: none."""
+    """A choice evaluated on one state, which may not change meanwhile. Snapshots count from the number `since` on, and with
+    None not at all."""
 
     def __init__(self, txn: ReadTxn, choice: Sequence[str], since: int | None = 0) -> None:
         self._since = since
