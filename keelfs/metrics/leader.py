@@ -15,6 +15,7 @@ from keelfs.core import keys, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.activity.totals import OTHER
 from keelfs.metaserver.activity.usage import usage_of
@@ -196,11 +197,11 @@ async def _of_snapshots(txn: ReadTxn, state: LeaderState, volume: int) -> dict[s
     since_ns = min([one.since_ns for one in state.background.overdue.get(volume, {}).values()], default=now_ns)
     found: dict[str, float] = {
         "kept": (await snapshot_space.kept(txn, volume)).bytes,
-        "deleting": sum([1 async for _ in snapshot_space.pairs(txn, keys.deleted_snapshots(volume))]),
+        "deleting": sum([1 async for _ in paced(Paged(txn).scan(keys.deleted_snapshots(volume)))]),
         "overdue": (now_ns - since_ns) / 1e9,
     }
     with contextlib.suppress(CorruptState):
-        found["snapshots"] = catalog.head(txn, volume, catalog.ANYWHERE).total
+        found["snapshots"] = catalog.head(txn, volume, catalog.ANYWHERE).shown
     return found
 
 

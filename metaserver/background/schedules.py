@@ -21,12 +21,12 @@ from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import Ino, Volume
 from keelfs.core.ops.snapshot import leads_to, mounted_by
+from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog, schedule
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.schedule_rule import has_expired, plan
-from keelfs.metaserver.background.snapshot_space import pairs
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
@@ -95,7 +95,7 @@ class Schedules:
         await self._expire_undo_snapshots()
 
     async def _expire_undo_snapshots(self) -> None:
-        async for key, value in pairs(self._txn, keys.SNAPSHOT_NAME):
+        async for key, value in paced(Paged(self._txn).scan(keys.SNAPSHOT_NAME)):
             volume = keys.short_at(key, 1)
             if not key.startswith(keys.snapshot_name(volume, keys.number_at(key, 5), schedule.UNDO.encode())):
                 continue

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
-from itertools import islice
+from collections.abc import Callable
 from typing import Final
 
+from keelfs.base.paced import paced
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Usage
+from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn
@@ -23,23 +24,12 @@ from keelfs.metaserver.replica.writes import Writes
 INTERVAL_S: Final = 0.5
 #: One more inode may be saved for so many bytes of room. It takes about a quarter of them.
 _ROOM_PER_INODE: Final = 4096
-_PAGE: Final = 500
-
-
-async def pairs(txn: ReadTxn, prefix: bytes) -> AsyncIterator[tuple[bytes, bytes]]:
-    """A scan with pauses, in which the state may change."""
-    after = b""
-    while page := list(islice(txn.scan(prefix, after), _PAGE)):
-        for pair in page:
-            yield pair
-        after = page[-1][0]
-        await asyncio.sleep(0)
 
 
 async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
     """What the snapshots of a volume keep, also deleted ones, but not those with a damaged record. 0: of all volumes."""
-    total = budgets.NOTHING
-    async for _, value in pairs(txn, keys.snapshot_space(volume, 0)[:-8] if volume else keys.SNAPSHOT_SPACE):
+    total, prefix = budgets.NOTHING, keys.snapshot_space(volume, 0)[:-8] if volume else keys.SNAPSHOT_SPACE
+    async for _, value in paced(Paged(txn).scan(prefix)):
         with contextlib.suppress(CorruptState):
             total = budgets.plus(total, catalog.decode_space(value))
     return total

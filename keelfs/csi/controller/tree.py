@@ -40,7 +40,6 @@ T = TypeVar("T")
 
 _HOLD: Final = "kubernetes"
 _STEP_S: Final = 30.0
-_CLONE_S: Final = 3700.0  # the service gives up after an hour
 _ROOT: Final = pb.Cred()
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 _FULL: Final = (
@@ -111,7 +110,7 @@ class Tree:
     async def clone(self, source: int, parent: int, name: str) -> None:
         """Does nothing if the name exists, or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
-        await self._change(request, errno.EEXIST, *GONE, limit_s=_CLONE_S)
+        await self._change(request, errno.EEXIST, *GONE, limit_s=None)
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
         """Does nothing if the new name exists, or the old one is gone."""
@@ -169,13 +168,13 @@ class Tree:
         await self._change(pb.Request(hold_snapshot=release), *GONE)
         await self._change(pb.Request(delete_snapshot=pb.DeleteSnapshot(number=number, cred=_ROOT)), *GONE)
 
-    async def _change(self, request: pb.Request, *expected: int, limit_s: float = _STEP_S) -> None:
+    async def _change(self, request: pb.Request, *expected: int, limit_s: float | None = _STEP_S) -> None:
         await self._answer(self._session.change(request), expected, limit_s)
 
     async def _ask(self, request: pb.Request, *expected: int) -> pb.Response | None:
         return await self._answer(self._session.read(request), expected, _STEP_S)
 
-    async def _answer(self, coming: Awaitable[T], expected: tuple[int, ...], limit_s: float) -> T | None:
+    async def _answer(self, coming: Awaitable[T], expected: tuple[int, ...], limit_s: float | None) -> T | None:
         """None after an expected errno."""
         try:
             async with asyncio.timeout(limit_s):
