@@ -1863,21 +1863,25 @@ class DumpRequest(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    BASE_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
     """below the volume's root; empty = all of it"""
     backup: _builtins.str
-    """dump the snapshot of this backup instead of the present state"""
+    """dump the snapshot of this backup instead of the present state, as Records"""
+    base: _builtins.str
+    """with `backup`: if possible, only the changes since this backup"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
         backup: _builtins.str = ...,
+        base: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "base", b"base", "path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

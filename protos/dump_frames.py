@@ -21,6 +21,8 @@ from keelfs.base.errors import FormatError
 
 MAGIC: Final = b"KEELDUMP"
 VERSION: Final = 1
+#: The version of a file whose batches are Records.
+OF_RECORDS: Final = 2
 HEADER: Final = 1
 BATCH: Final = 2
 END: Final = 3
@@ -50,8 +52,8 @@ class FrameWriter:
     def __init__(self) -> None:
         self._crc = 0
 
-    def start(self) -> bytes:
-        return _START.pack(MAGIC, VERSION)
+    def start(self, version: int = VERSION) -> bytes:
+        return _START.pack(MAGIC, version)
 
     def frame(self, kind: int, message: bytes) -> bytes:
         """Raises ValueError for a message that no reader would take."""
@@ -62,14 +64,14 @@ class FrameWriter:
         return _HEAD.pack(kind, len(body), self._crc) + body
 
 
-def frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
+def frames(read: Callable[[int], bytes], known: int = VERSION) -> Iterator[Frame]:
     """Every frame, the END last. `read(n)` gives n bytes, fewer only at the end. Raises DumpDamaged."""
     start = read(_START.size)
     if len(start) < _START.size or not start.startswith(MAGIC):
         raise DumpDamaged("it is no dump of a KeelFS volume")
     version = _START.unpack(start)[1]
-    if version != VERSION:
-        raise DumpDamaged(f"it has version {version}, and this program knows {VERSION}")
+    if version != known:
+        raise DumpDamaged(f"it has version {version}, and this program knows {known}")
     at, crc, kind = _START.size, 0, 0
     while kind != END:
         head = read(_HEAD.size)

@@ -81,6 +81,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "volume backup run": Runs("backup.run", _TLS),
         "volume backup list": Runs("backup.list_backups", _TLS),
         "volume backup restore": Runs("backup.restore", _TLS),
+        "volume backup delete": Runs("backup.delete", _TLS),
         "volume dump": Runs("dump.dump", _TLS),
         "volume load": Runs("dump.load", _TLS),
         "volume release": Runs("volume.release_volume", _TLS),

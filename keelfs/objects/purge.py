@@ -32,6 +32,7 @@ def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentia
             if not origin.owned and uuid:
                 sharing.withdraw(store, origin.prefix, uuid)
         for prefix in dict.fromkeys([objects.prefix, *(one.prefix for one in objects.origins.values() if one.owned)]):
+            sharing.withdraw(store, prefix, sharing.BACKUPS)
             keys = iter([*_deletable(store, prefix), *(info.key for info in store.list(f"{_BACKUPS}/{prefix}/"))])
             while batch := list(islice(keys, _BATCH)):
                 store.delete(batch)

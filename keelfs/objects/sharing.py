@@ -9,6 +9,8 @@ While a note exists, slices up to that number below the prefix are not deleted: 
 never deletes them. The note is removed when the borrower is destroyed. Objects that the owner has released meanwhile are then
 garbage (`keelfs gc`).
 
+The backups of a lost volume have no snapshots any more. When a volume adopts the objects, they become the borrower BACKUPS.
+
 Errors of the store are passed on: a volume that cannot read the notes must not delete anything.
 """
 
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
 FOLDER: Final = "shared"
 OWNER: Final = "owner"  # the only object there that is not such a note (ownership.py)
+BACKUPS: Final = "0"
+EVERY_SLICE: Final = (1 << 48) - 1
 _NOTE: Final = re.compile(r".*/shared/([0-9a-f]+)_([0-9]{1,20})")
 
 

@@ -73,7 +73,8 @@ class Dumps:
             async with self._snapshot(leader_state, volume, top.ino, request.backup) as number:
                 await resources.pressure.checkpoint_now()  # the process reads the state from disk
                 arguments = (str(resources.config.data_dir / "state"), volume.name, request.path.hex(), resources.cluster_id())
-                command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments, str(number))
+                base = request.base[: wire.PATH_BYTES_MAX].encode().hex()
+                command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments, str(number), base)
                 async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
                     while data := await process.read(PIECE_BYTES):
                         stall.reschedule(asyncio.get_running_loop().time() + STALL_S)

@@ -5,7 +5,7 @@ else. It needs nothing from the server: LMDB allows other processes to read, and
 index, regardless of later writes. LMDB cannot reuse the pages of that state meanwhile. A snapshot reads the same in every later
 state that has it, so its dump renews the transaction after each batch. A dump without a snapshot keeps one transaction.
 
-    python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID SNAPSHOT_NUMBER
+    python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID SNAPSHOT_NUMBER BASE_HEX
 
 Exit status 0 means that the dump is complete. Otherwise one line on stderr gives the reason.
 """
@@ -29,22 +29,23 @@ from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.replica import tree_dump
+from keelfs.metaserver.replica import backup_records, tree_dump
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 _NICER: Final = 5
 
 
-def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0) -> Iterator[bytes]:
+def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0, base: str = "") -> Iterator[bytes]:
     """The dump of a volume, or of the tree at `path` in it; with `number`, as that snapshot has it. The snapshot is one of the
-    volume's root, or of that tree. Raises FsError, StoreError, CorruptState, ValueError."""
+    volume's root, or of that tree. A backup's snapshot gives its records since the backup `base`.
+    Raises FsError, StoreError, CorruptState, ValueError."""
     store = LmdbStore.open(state, create=False, readonly=True)
     try:
         machine.require_format(store)
         volume = reads.volume_by_name(store, name)
         txn: ReadTxn = store
-        index, top, rest = store.index, volume.root, path
+        index, top, rest, snapshot = store.index, volume.root, path, None
         if number:
             if (snapshot := catalog.by_number(store, volume.id, number)) is None:
                 raise ValueError("its snapshot was deleted before it began; try again")
@@ -56,7 +57,10 @@ def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0) 
         about.now_ns = time.time_ns()
         if number:  # its inodes either still exist, or are saved under one of the volume's snapshots
             about.nodes_max += catalog.saved_inodes(store, volume.id)
-        pieces = tree_dump.file_of(txn, about, root)
+        if snapshot is not None and snapshot.scope is catalog.Scope.BACKUP:
+            pieces = backup_records.file_of(store, about, snapshot, base)
+        else:
+            pieces = tree_dump.file_of(txn, about, root)
         yield next(pieces)  # no renewal before the first batch: the ACLs of `root` may get other numbers
         for piece in pieces:
             yield piece
@@ -68,11 +72,11 @@ def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0) 
 
 def main(argv: Sequence[str]) -> int:
     """Run the dump with the arguments described in the module docstring."""
-    state, name, path, cluster_id, number = argv
+    state, name, path, cluster_id, number, base = argv
     os.nice(_NICER)
     try:
         with open(1, "wb", buffering=1 << 20) as out:
-            for piece in dump(Path(state), name, bytes.fromhex(path), cluster_id, int(number)):
+            for piece in dump(Path(state), name, bytes.fromhex(path), cluster_id, int(number), bytes.fromhex(base).decode()):
                 out.write(piece)
     except BrokenPipeError:
         return ExitCode.FAILURE  # the reader is gone

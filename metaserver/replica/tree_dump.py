@@ -128,7 +128,6 @@ class TreeWalk:
         self._shares = next(iter(txn.scan(keys.SLICE_REFS)), None) is not None
         self._has_digests = next(iter(txn.scan(keys.DIGESTS)), None) is not None
         self._shared: set[int] = set()  # slices with several owners that were dumped already
-        self._limits = next(iter(txn.scan(keys.limiteds(root.volume))), None) is not None
         self._size = 0
         self._origins: dict[int, int] = {}  # directories from which something was removed -> 1 + their numbers, 0 = gone
         self.end = End()
@@ -238,7 +237,7 @@ class TreeWalk:
             self._add_attributes(node, inode)
         if mode >> 12 == _DIR:
             end.directories += 1
-            limits = quotas.of_directory(self._txn, inode.ino).limits if self._limits else None
+            limits = quotas.of_directory(self._txn, inode.ino).limits
             if limits is not None:
                 node.limits.CopyFrom(Limits(**limits._asdict()))
         else:

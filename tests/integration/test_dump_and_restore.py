@@ -70,7 +70,7 @@ def keep_house(url: str) -> None:
 
 
 @pytest.mark.soak
-def test_the_oldest_backup_has_every_byte_whatever_happened_since(home: Path) -> None:
+def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) -> None:
     store = f"file://{home}/objects"
     first, second = home / "first", home / "second"
     first.mkdir()
@@ -88,18 +88,22 @@ def test_the_oldest_backup_has_every_byte_whatever_happened_since(home: Path) ->
         shutil.rmtree(root / "scratch")
         wanted = seen(root)
         wait_for(lambda: not left_out[0].exists(), "the data that was left out to go")
-        with open(root / "big", "r+b") as file:
-            file.write(os.urandom(6 << 20))
-        for name in ("d1", "d2", "d3"):  # fewer inodes remain than the backup has
+        for name in ("d1", "d2", "d3"):  # fewer inodes remain than the first backup has
+            with open(root / "big", "r+b") as file:
+                file.write(os.urandom(6 << 20))
             shutil.rmtree(root / name)
-        sync_file_system(root)
-        oldest = backups(store)[0]["name"]
-        assert os.listdir(root / ".snapshots") == [f"backup-{oldest}"]
-        with lost.admin() as client:
-            dump_file.write(client.dump(VOLUME, b"", oldest), home / "late", replace=False, advance=lambda *_: None)
-        assert dump_file.describe(str(home / "late"), verify=True)["files"] == backups(store)[0]["files"]
+            (root / "d0" / "e0").rename(root / "d0" / "e1" / name) if name == "d2" else (root / name).write_text(name)
+            sync_file_system(root)
+            keelfs("compact", lost.url)
+            keelfs("volume", "backup", "run", lost.url)
+        wanted_last = seen(root)
+        oldest, deleted, *later = [one["name"] for one in backups(store)]
+        assert backups(store)[2]["base"] == deleted
+        keelfs("volume", "backup", "delete", lost.url, deleted, "--yes")
+        assert sorted(os.listdir(root / ".snapshots")) == sorted(f"backup-{name}" for name in (oldest, *later))
+        shutil.rmtree(root / "d0")
+        (root / "big").unlink()
         keelfs("compact", lost.url)
-        keelfs("volume", "backup", "run", lost.url)
         wait_for(lambda: not json.loads(keelfs("volume", "show", lost.url, "--json").stdout)["slices_doomed"], "the deletes")
         keep_house(lost.url)
         lost.server.kill()
@@ -108,9 +112,11 @@ def test_the_oldest_backup_has_every_byte_whatever_happened_since(home: Path) ->
 
     with Cluster(second, store=store) as found:
         found.server.start()
-        keelfs("volume", "backup", "restore", store, found.url, "--adopt", "--backup", oldest)
+        keelfs("volume", "backup", "restore", store, found.url, "--adopt")
         keep_house(found.url)
-        assert seen(found.mount("mnt")) == wanted
+        assert seen(found.mount("mnt")) == wanted_last
+        keelfs("volume", "backup", "restore", store, found.url_of("oldest"), "--volume", VOLUME, "--backup", oldest)
+        assert seen(found.mount("oldest", url=found.url_of("oldest"))) == wanted
 
 
 def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
@@ -136,6 +142,7 @@ def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
         keep_house(found.url)
         again = found.mount("mnt")
         assert seen(again) == wanted
+        keelfs("volume", "backup", "delete", found.url, "--adopted", "--yes")
         # It is a volume as any other: what it deletes goes from the store, what it writes does not meet what was there.
         objects = home / "objects"
         before = {path for path in objects.rglob("*_*_*") if "chunks" in path.parts}

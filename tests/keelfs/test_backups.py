@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from keelfs.admin.backup import backup_rounds, backups, dump_file
+from keelfs.admin.backup import backup_rounds, backups, dump_file, merging
 from keelfs.admin.backup.backup_rounds import Rounds
 from keelfs.base.errors import ClientError
 from keelfs.objects import ownership, sharing
@@ -28,9 +28,10 @@ from tests.waiting import wait_for
 HOUR = 3600.0
 
 
-def dump(number: int = 0, files: int = 300) -> bytes:
+def dump(number: int = 0, files: int = 300, version: int = dump_frames.VERSION, base: str = "") -> bytes:
     writer = dump_frames.FrameWriter()
-    out = [writer.start(), writer.frame(dump_frames.HEADER, Header(id=f"{number:032x}"[::-1], volume="v").SerializeToString())]
+    header = Header(id=f"{number:032x}"[::-1], volume="v", base=base)
+    out = [writer.start(version), writer.frame(dump_frames.HEADER, header.SerializeToString())]
     nodes = [Node(mode=0o40755), *[Node(name=b"%d" % one, mode=0o100644) for one in range(files)]]
     out += [
         writer.frame(dump_frames.BATCH, Batch(nodes=nodes[at : at + 100]).SerializeToString())
@@ -56,8 +57,8 @@ def test_a_backup_is_the_dump_in_parts(store: LocalDir, monkeypatch: pytest.Monk
     assert (made.files, made.size, made.volume) == (300, len(data), "v")
     assert made.parts > 2
     assert backups.find(store) == backups.find(store, "v") == [made]
-    assert b"".join(backups.read(store, made)) == data
-    stream = backups.PieceReader(backups.read(store, made))
+    assert b"".join(merging.dump_of(store, made)) == data
+    stream = backups.PieceReader(merging.dump_of(store, made))
     assert sum(1 for _ in dump_file.checked(stream, "it")) == 6
 
 
@@ -111,9 +112,9 @@ class Cluster:
             self.found.settings_json = json.dumps(json.loads(self.found.settings_json) | self.noted[name])
         return self.found
 
-    def dump(self, volume: str, path: bytes, backup: str = "") -> Iterator[bytes]:
+    def dump(self, volume: str, path: bytes, backup: str = "", base: str = "") -> Iterator[bytes]:
         self.dumps += 1
-        return pieces(dump(self.dumps))
+        return pieces(dump(self.dumps, 0 if base else 300, dump_frames.OF_RECORDS if backup else dump_frames.VERSION, base))
 
 
 class WithSnapshots(Cluster):
@@ -150,7 +151,7 @@ def test_the_default_count_covers_a_week_at_any_hour() -> None:
 
 def test_a_backup_without_a_snapshot_has_only_the_fields_of_the_first_release(store: LocalDir) -> None:
     made = backups.save(store, "v", pieces(dump()), 0.0)
-    assert "keeps_data" not in json.loads(bytes(store.get(f"{made.start}complete")))
+    assert not {"keeps_data", "base", "chain"} & set(json.loads(bytes(store.get(f"{made.start}complete"))))
 
 
 def test_a_snapshot_lasts_as_long_as_its_backup(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,9 +164,62 @@ def test_a_snapshot_lasts_as_long_as_its_backup(store: LocalDir, monkeypatch: py
     assert not cluster.round_at(4)
     assert [one.created_s / HOUR for one in backups.find(store)] == [1, 3, 4]
     assert set(cluster.snapshots) == backups.names(store, "v")
-    monkeypatch.setattr(cluster, "dump", lambda *_: pieces(dump()[:-1]))
-    assert "incomplete" in cluster.round_at(5)
+    monkeypatch.setattr(cluster, "dump", lambda *_: pieces(dump(version=dump_frames.OF_RECORDS)[:-1]))
+    assert "cut" in cluster.round_at(5)
     assert set(cluster.snapshots) == backups.names(store, "v")
+
+
+def links(store: LocalDir) -> set[str]:
+    return {info.key.split("/")[2] for info in store.list("_backups/")}
+
+
+@pytest.mark.parametrize("chain_max", [3, 200])
+def test_the_store_has_exactly_the_links_of_the_kept_backups(
+    store: LocalDir, monkeypatch: pytest.MonkeyPatch, chain_max: int
+) -> None:
+    monkeypatch.setattr(backups, "CHAIN_MAX", chain_max)
+    cluster, lengths = WithSnapshots(store, backup_count=3), []
+    for hour in range(1, 14):
+        assert not cluster.round_at(hour)
+        kept = backups.find(store)
+        assert links(store) == {link.name for one in kept for link in one.chain}
+        assert not any(backups.damaged_link(store, one) for one in kept)
+        assert sum(link.size for link in kept[-1].chain[1:-1]) < kept[-1].chain[0].size
+        lengths.append(len(kept[-1].chain))
+    assert 3 <= max(lengths) <= chain_max
+    assert lengths.count(1) > 1
+    backup_rounds.delete(cluster, cluster.found, kept[:-1])  # type: ignore[arg-type]
+    assert (links(store), set(cluster.snapshots)) == ({link.name for link in kept[-1].chain}, {kept[-1].name})
+    cluster.set_volume("v", json.dumps({"backup_count": 1}))
+    for hour in (14, 15):
+        assert not cluster.round_at(hour)
+        assert len(links(store)) == 1
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_a_damaged_link_is_reported_and_the_next_backup_is_a_full_one(store: LocalDir, is_missing: bool) -> None:
+    cluster = WithSnapshots(store)
+    assert not any(cluster.round_at(hour) for hour in (1, 2, 3))
+    _, second, third = backups.find(store)
+    key = f"{second.start}r0"
+    store.delete([key]) if is_missing else store.put(key, [bytes(second.size)])
+    assert cluster.round_at(4).endswith(f"cannot be restored: {second.name}, {third.name}")
+    assert second.name in cluster.noted["v"]["backup_error"]
+    assert not cluster.round_at(5)
+    assert [len(one.chain) for one in backups.find(store)] == [1, 2, 3, 1, 2]
+
+
+def test_an_increment_fails_if_its_base_is_removed_meanwhile(store: LocalDir) -> None:
+    assert not WithSnapshots(store).round_at(1)
+    (base,) = backups.find(store)
+
+    def slowly() -> Iterator[bytes]:
+        backups.remove(store, "v", [base])
+        yield dump(version=dump_frames.OF_RECORDS, base=base.name)
+
+    with pytest.raises(ClientError, match="was deleted"):
+        backups.save(store, "v", slowly(), 0.0, backups.new_name(0.0), base)
+    assert not links(store)
 
 
 def test_a_lower_count_frees_space_although_no_backup_can_be_made(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -254,6 +308,7 @@ def test_a_destroyed_volume_leaves_shared_data_in_place(store: LocalDir) -> None
     for prefix in ("v", "old"):
         ownership.write(store, prefix, ownership.Owner("c1", "bb"))
     sharing.declare(store, "other", "bb", 2)
+    sharing.declare(store, "old", sharing.BACKUPS, sharing.EVERY_SLICE)
     names = ObjectNames("v", {1: Origin("old", True), 2: Origin("other", False)})
     assert purge_volume(store.url, names, "bb") == 7
     left = [object_key("old", 1, 0, 1), "old/shared/aa_1", object_key("other", 1, 0, 1), object_key("other", 2, 0, 1)]

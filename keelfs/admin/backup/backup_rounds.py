@@ -4,7 +4,7 @@ The leader does this from its own state. Every few minutes its server starts `ke
 process, which requests the dumps from that node and writes them to the volumes' stores. So nothing in the server waits for a
 store. Credentials for the stores come from the server's environment.
 
-A backup is the dump of a snapshot, which keeps its data. The snapshot is created before the backup, and deleted after it. So a
+A backup is made from a snapshot, which keeps its data. The snapshot is created before the backup, and deleted after it. So a
 crash can leave a snapshot without a backup, which a later round deletes, but no backup without its snapshot.
 """
 
@@ -23,10 +23,11 @@ from urllib.parse import unquote, urlsplit
 
 from keelfs.admin.backup import backups
 from keelfs.admin.backup.backups import Backup
-from keelfs.admin.stores.store_owner import claim
+from keelfs.admin.stores.store_owner import claim, owned_prefixes
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStore
 from keelfs.objects.stores import is_local, open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -47,7 +48,7 @@ _log = get_logger(__name__)
 
 
 class Done(NamedTuple):
-    """The result for one volume in a round. `error` is empty on success."""
+    """The result for one volume in a round. `error`: why no backup was made, or else what is wrong with earlier ones."""
 
     volume: str
     made: Backup | None
@@ -104,6 +105,32 @@ def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:
             yield Done(name, None, 0, str(error).removeprefix(f"volume {name} is not backed up: "))
 
 
+def stored(store: ObjectStore, volume: admin_pb2.Volume) -> tuple[list[Backup], list[Backup]]:
+    """The backups of the lost volumes whose objects this one has adopted, and its own. Raises ObjectStoreError."""
+    return [one for prefix in _adopted(volume) for one in backups.find(store, prefix)], backups.find(store, _prefix(volume))
+
+
+def delete(client: AdminClient, volume: admin_pb2.Volume, chosen: list[Backup]) -> None:
+    """Delete some of the `stored` backups, and release their data. Repeating it is harmless. Raises ClientError."""
+    _require_admin(client)
+    with _store_of(client, volume) as (store, prefix):
+        for each in {one.prefix for one in chosen}:
+            backups.remove(store, each, [one for one in chosen if one.prefix == each])
+        if volume.can_snapshot:
+            _release(client, volume.name, store, prefix, {one.name for one in chosen})
+        if not any(backups.names(store, each) for each in _adopted(volume)):
+            for each in _adopted(volume):
+                sharing.withdraw(store, each, sharing.BACKUPS)
+
+
+def _prefix(volume: admin_pb2.Volume) -> str:
+    return VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
+
+
+def _adopted(volume: admin_pb2.Volume) -> list[str]:
+    return [prefix for prefix in owned_prefixes(volume) if prefix != _prefix(volume)]
+
+
 def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
     """Back up one volume, unless its store has a backup that is younger than the interval. For a volume without a backup, this
     check also shows early that the store cannot be reached."""
@@ -115,18 +142,35 @@ def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s
             if any(_is_recent(then_s, now_s, interval_s) for then_s in times_s):
                 return Done(volume.name, None, 0, "")
         try:
-            made = _save(client, volume, store, prefix, now_s)
+            base, damage = _base(volume, store, prefix)
+            made = _save(client, volume, store, prefix, now_s, base)
         except ClientError:
             with suppress(ClientError):  # a lower count must free space also when a disk is too full for a new backup
                 _prune(client, volume, store, prefix)
             raise
-        return Done(volume.name, made, _prune(client, volume, store, prefix), "")
+        return Done(volume.name, made, _prune(client, volume, store, prefix), damage)
+
+
+def _count(volume: admin_pb2.Volume) -> int:
+    return max(int(json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)), 1)
+
+
+def _base(volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> tuple[Backup | None, str]:
+    """The backup that the next one extends, if any, and the damage that was found in it. A single backup is always a full one,
+    so that a count of 1 leaves no old contents of small files in the store."""
+    found = backups.find(store, prefix)
+    if found and (link := backups.damaged_link(store, found[-1])):
+        lost = ", ".join([one.name for one in found if any(link == used.name for used in one.chain)])
+        return (
+            None,
+            f"the metadata of {link} is damaged or missing, so a full backup was made; these cannot be restored: {lost}",
+        )
+    return found[-1] if found and _count(volume) > 1 and backups.may_extend(found[-1]) else None, ""
 
 
 def _prune(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> int:
     """Remove the backups beyond the volume's count, with their snapshots. Returns how many."""
-    count = json.loads(volume.settings_json).get("backup_count", COUNT_DEFAULT)
-    pruned = backups.prune(store, prefix, max(count, 1))
+    pruned = backups.prune(store, prefix, _count(volume))
     if volume.can_snapshot:
         _release(client, volume.name, store, prefix, {one.name for one in pruned})
     return len(pruned)
@@ -142,16 +186,18 @@ def _store_of(client: AdminClient, volume: admin_pb2.Volume) -> Iterator[tuple[O
         )
     with closing(open_store(settings.store_url)) as store:
         claim(client, volume, store)
-        yield store, settings.objects(volume.name).prefix
+        yield store, _prefix(volume)
 
 
-def _save(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str, now_s: float) -> Backup:
+def _save(
+    client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str, now_s: float, base: Backup | None
+) -> Backup:
     if not volume.can_snapshot:
         return backups.save(store, prefix, client.dump(volume.name, b""), now_s)
     name = backups.new_name(now_s)
     try:
         client.backup_snapshots(volume.name, create=[name])
-        return backups.save(store, prefix, client.dump(volume.name, b"", name), now_s, name)
+        return backups.save(store, prefix, client.dump(volume.name, b"", name, base.name if base else ""), now_s, name, base)
     except ClientError:
         with suppress(ClientError):  # the first error is the one to report
             _release(client, volume.name, store, prefix, [name])
@@ -161,10 +207,10 @@ def _save(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, pre
 def _release(client: AdminClient, volume: str, store: ObjectStore, prefix: str, ended: Collection[str] = ()) -> None:
     """Delete the snapshots that have no backup in the store, and will get none. `ended`: backups that nobody is writing."""
     ages_s = client.backup_snapshots(volume)
-    stored = backups.names(store, prefix)
-    oldest_s = max([age_s for name, age_s in ages_s.items() if name in stored], default=0.0)
+    complete = backups.names(store, prefix)
+    oldest_s = max([age_s for name, age_s in ages_s.items() if name in complete], default=0.0)
     settled = {name for name, age_s in ages_s.items() if UNDER_WAY_S < age_s < oldest_s or age_s > UNSEEN_S or name in ended}
-    if unused := settled - stored:
+    if unused := settled - complete:
         client.backup_snapshots(volume, delete=sorted(unused))
 
 

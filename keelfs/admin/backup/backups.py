@@ -1,20 +1,26 @@
-"""Backups of volumes' metadata in their object stores: dumps, stored beside the objects that they refer to.
+"""Backups of volumes' metadata, stored beside the objects that they refer to.
 
-    _backups/<prefix>/<time>_<id>/<number>      the dump, in parts
+    _backups/<prefix>/<time>_<id>/r<number>     the records of a backup that has a snapshot, in parts
+    _backups/<prefix>/<time>_<id>/<number>      or else a dump, in parts
     _backups/<prefix>/<time>_<id>/complete      written last: a description of the backup, as JSON
 
-`prefix` is that of the volume's objects, and no volume can be called _backups. A backup without its last object is incomplete:
-it is still being written, or was abandoned, and is removed after a day. Parts limit the memory use.
+`prefix` is that of the volume's objects, and no volume can be called _backups. Parts limit the memory use.
+
+A *full* backup has all records, an *increment* those that have changed since the backup before. A backup's *chain* lists the
+*links* that a restore needs: a full backup, and the increments up to its own. Removing a backup removes `complete`. Its parts
+stay while a chain lists them. Other parts without `complete` are being written or were abandoned, and are removed after a day.
 """
 
 from __future__ import annotations
 
 import json
+import random
 import re
 import secrets
-from dataclasses import asdict, dataclass
+import zlib
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -24,7 +30,7 @@ from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from keelfs.objects.object_store import ObjectStore
 
@@ -33,10 +39,22 @@ PART_BYTES: Final = 16 << 20
 ABANDONED_S: Final = 86400.0
 #: Today's and seven more, so that the oldest is at least a week old.
 DAILY_MAX: Final = 8
+#: Bounds the requests of a restore, and the size of a description.
+CHAIN_MAX: Final = 200
+#: Before each increment, this many parts of its chain are read and verified.
+_SAMPLE: Final = 8
 _DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
-_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/([0-9]{{8}}T[0-9]{{6}}Z_[0-9a-f]{{8}})/({_COMPLETE}|[0-9]+)")
+_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/([0-9]{{8}}T[0-9]{{6}}Z_[0-9a-f]{{8}})/({_COMPLETE}|r?[0-9]+)")
+
+
+class Link(NamedTuple):
+    """The records of one backup. `size`: in bytes. `checksums`: the CRC-32 of each part."""
+
+    name: str
+    size: int
+    checksums: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +73,8 @@ class Backup:
     size: int
     number: int = 0  # higher than those of the volume's earlier backups; their times may come from a wrong clock
     keeps_data: bool = False  # it was dumped from a snapshot, which exists as long as the backup
+    base: str = ""  # the backup of which it is an increment
+    chain: tuple[Link, ...] = ()  # empty for a dump
 
     @property
     def start(self) -> str:
@@ -66,31 +86,60 @@ def new_name(now_s: float) -> str:
     return f"{datetime.fromtimestamp(now_s, UTC):{_STAMP}}_{secrets.token_hex(4)}"
 
 
-def save(store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float, snapshot: str = "") -> Backup:
-    """Store a dump that comes in pieces, and verify it on the way. `snapshot`: the `new_name` under which the dump's snapshot
-    was created, if it has one. Raises ObjectStoreError, ClientError."""
+def save(
+    store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float, snapshot: str = "", base: Backup | None = None
+) -> Backup:
+    """Store a dump that comes in pieces, and verify it on the way. With `snapshot`, the `new_name` under which the backup's
+    snapshot was created, the pieces hold records; they may be an increment of `base`. Raises ObjectStoreError, ClientError."""
     spool, number = _Spool(pieces), 1 + max([one.number for one in find(store, prefix)], default=0)
     name = snapshot or new_name(now_s)
-    header, end, start, parts, size = Header(), End(), f"{FOLDER}/{prefix}/{name}/", 0, 0
+    header, end, start, size, checksums = Header(), End(), f"{FOLDER}/{prefix}/{name}/", 0, list[int]()
     try:
-        for frame in dump_frames.frames(spool.read):
+        for frame in dump_frames.frames(spool.read, dump_frames.OF_RECORDS if snapshot else dump_frames.VERSION):
             if frame.kind == dump_frames.HEADER:
                 header = Header.FromString(frame.message)
             elif frame.kind == dump_frames.END:
                 end = End.FromString(frame.message)
-            if spool.taken >= PART_BYTES:
-                size += _put(store, f"{start}{parts}", spool)
-                parts += 1
+            if spool.taken >= PART_BYTES or frame.kind == dump_frames.END:
+                part = b"".join(spool.take())
+                store.put(f"{start}{'r' if snapshot else ''}{len(checksums)}", [part])
+                size += len(part)
+                checksums.append(zlib.crc32(part))
     except (DumpDamaged, DecodeError) as error:
         raise ClientError(f"the server sent an incomplete or damaged dump: {error}") from error
-    size += _put(store, f"{start}{parts}", spool)
-    counts = end.files, end.directories, end.bytes, parts + 1, size
-    made = Backup(name, prefix, header.volume, header.index, now_s, *counts, number, bool(snapshot))
+    earlier = base.chain if base is not None and header.base else ()
+    chain = (*earlier, Link(name, size, tuple(checksums))) if snapshot else ()
+    counts = end.files, end.directories, end.bytes, len(checksums), size
+    made = Backup(name, prefix, header.volume, header.index, now_s, *counts, number, bool(snapshot), header.base, chain)
     facts = asdict(made)
     if not snapshot:
-        del facts["keeps_data"]  # release 0.2.0 ignores a backup with a field that it does not know
+        # Release 0.2.0 ignores a backup with a field that it does not know.
+        del facts["keeps_data"], facts["base"], facts["chain"]
     store.put(f"{start}{_COMPLETE}", [json.dumps(facts).encode()])
+    if earlier and header.base not in names(store, prefix):  # `remove` may not have seen this chain
+        remove(store, prefix, [made])
+        raise ClientError(f"backup {header.base} was deleted while the next one was made; try again")
     return made
+
+
+def may_extend(backup: Backup) -> bool:
+    """Whether the next backup should be an increment of this one. Not once the increments are as large as the full backup."""
+    chain = backup.chain
+    return 0 < len(chain) < CHAIN_MAX and sum([link.size for link in chain[1:]]) < chain[0].size
+
+
+def damaged_link(store: ObjectStore, backup: Backup) -> str:
+    """The name of a link in the chain that is missing or damaged, or "". Checks the sizes of all, and the contents of a random
+    sample. Raises ObjectStoreError."""
+    sizes = {info.key: info.size for info in store.list(f"{FOLDER}/{backup.prefix}/")}
+    parts = []
+    for link in backup.chain:
+        keys = part_keys(backup.prefix, link)
+        if sum([sizes.get(key, 0) for key in keys]) != link.size:
+            return link.name
+        parts += [(link.name, *pair) for pair in zip(keys, link.checksums, strict=True)]
+    sample = random.sample(parts, min(len(parts), _SAMPLE))
+    return next((name for name, key, checksum in sample if zlib.crc32(store.get(key)) != checksum), "")
 
 
 def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
@@ -116,15 +165,16 @@ def names(store: ObjectStore, prefix: str) -> set[str]:
 def _facts(raw: bytes) -> Backup | None:
     try:
         found: dict[str, Any] = json.loads(raw)
-        return Backup(**found)
+        one = Backup(**found)
+        return replace(one, chain=tuple([Link(name, size, tuple(checksums)) for name, size, checksums in one.chain]))
     except (ValueError, TypeError):
         return None  # from a newer release, or damaged: neither use nor delete it
 
 
-def read(store: ObjectStore, backup: Backup) -> Iterator[bytes]:
-    """The dump, part by part. Raises ObjectStoreError."""
-    for number in range(backup.parts):
-        yield bytes(store.get(f"{backup.start}{number}"))
+def part_keys(prefix: str, of: Backup | Link) -> list[str]:
+    """The keys of a dump's or a link's parts. Those of links differ, or release 0.2.0 would remove them as abandoned."""
+    letter, count = ("r", len(of.checksums)) if isinstance(of, Link) else ("", of.parts)
+    return [f"{FOLDER}/{prefix}/{of.name}/{letter}{number}" for number in range(count)]
 
 
 def expired(backups: list[Backup], keep: int) -> list[Backup]:
@@ -142,21 +192,20 @@ def expired(backups: list[Backup], keep: int) -> list[Backup]:
 def prune(store: ObjectStore, prefix: str, keep: int) -> list[Backup]:
     """Remove the `expired` backups of a volume, and abandoned ones; returns the expired ones. Raises ObjectStoreError."""
     old = expired(find(store, prefix), keep)
-    for one in old:
-        store.delete([f"{one.start}{_COMPLETE}"])  # first: this marks the backup as incomplete
-        store.delete([f"{one.start}{number}" for number in range(one.parts)])
-    infos = list(store.list(f"{FOLDER}/{prefix}/"))
-    complete = {info.key.rpartition("/")[0] for info in infos if info.key.endswith(f"/{_COMPLETE}")}
-    parts = [info for info in infos if info.key.rpartition("/")[0] not in complete and _KEY.fullmatch(info.key) is not None]
-    now_s = max([info.modified_s for info in infos], default=0.0)  # by the store's own clock
-    store.delete([info.key for info in parts if info.modified_s < now_s - ABANDONED_S])
+    remove(store, prefix, old)
     return old
 
 
-def _put(store: ObjectStore, key: str, spool: _Spool) -> int:
-    parts = spool.take()
-    store.put(key, parts)
-    return sum(map(len, parts))
+def remove(store: ObjectStore, prefix: str, old: list[Backup]) -> None:
+    """Remove these backups of a volume, and the parts that no other backup needs. Raises ObjectStoreError."""
+    store.delete([f"{one.start}{_COMPLETE}" for one in old])  # first: a new increment of one is then seen below, or fails
+    infos = [(info, match) for info in store.list(f"{FOLDER}/{prefix}/") if (match := _KEY.fullmatch(info.key))]
+    needed = {match[2] for _, match in infos if match[3] == _COMPLETE}
+    needed |= {link.name for one in find(store, prefix) for link in one.chain}
+    ended = {link.name for one in old for link in one.chain or [one]}
+    abandoned_s = max([info.modified_s for info, _ in infos], default=0.0) - ABANDONED_S  # by the store's own clock
+    unused = [(info, match[2]) for info, match in infos if match[2] not in needed]
+    store.delete([info.key for info, name in unused if name in ended or info.modified_s < abandoned_s])
 
 
 class _Spool:

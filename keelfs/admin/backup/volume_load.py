@@ -2,6 +2,7 @@
 
 The objects stay where they are. Unless the dump's volume is gone and the new one adopts its objects, a note beside them
 says that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new volume.
+Adopted objects get a note too if the lost volume has backups, until `keelfs volume backup delete` has deleted those.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from keelfs.admin.backup import backups
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -82,9 +84,12 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
             store_owner.require_unused(client, opened, owned, name, effort)
         begun = _patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt))
         settings = VolumeSettings.parse(begun.settings_json)
+        has_backups = any(backups.names(opened, one.prefix) for one in settings.origins.values() if one.owned)
         for origin in settings.origins.values():
             if not origin.owned:
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
+            elif has_backups:  # the new volume writes below another prefix
+                sharing.declare(opened, origin.prefix, sharing.BACKUPS, sharing.EVERY_SLICE)
         made = next(one for one in client.volumes() if one.name == name and not one.destroyed)
         store_owner.claim(client, made, opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
     return begun

@@ -1,4 +1,4 @@
-"""`keelfs volume backup run|list|restore`: volumes' metadata, saved beside their data."""
+"""`keelfs volume backup run|list|restore|delete`: volumes' metadata, saved beside their data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import typer
 
 from keelfs.admin.backup import backups
 from keelfs.admin_client import asked
-from keelfs.base.console import command, emit_json, emit_table, say, size_text, time_text
+from keelfs.base.console import command, confirm, counted, emit_json, emit_table, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import byte_progress
@@ -34,7 +34,7 @@ def _opened(url: str) -> Iterator[ObjectStore]:
 
 def describe(one: backups.Backup) -> dict[str, Any]:
     """A backup as JSON (schema in docs/operations/dumps.md)."""
-    return asdict(one)
+    return {name: value for name, value in asdict(one).items() if name != "chain"}
 
 
 def run(
@@ -67,6 +67,8 @@ def run(
                 say(f"volume {done.volume} is not backed up: {done.error}")
             else:
                 made.append(done.made)
+                if done.error:
+                    say(f"volume {done.volume}: {done.error}")
                 if not as_json:
                     removed = f", {done.pruned} old ones removed" if done.pruned else ""
                     say(f"volume {done.volume}: backup {done.made.name}, {size_text(done.made.size)}{removed}")
@@ -84,14 +86,17 @@ def list_backups(
     as_json: JsonOption = False,
 ) -> None:
     """List the backups of a volume, or all backups in an object store."""
-    prefix = ""
+    from keelfs.admin.backup.backup_rounds import stored
+
     if source.startswith(SCHEME) or "://" not in source:
         name = volume_of(source).volume
         with asked(source, admin_at) as client:
-            settings = VolumeSettings.parse(client.volume(name).settings_json)
-        source, prefix = settings.store_url, settings.objects(name).prefix
-    with _opened(source) as store:
-        found = backups.find(store, prefix)
+            volume = client.volume(name)
+        with _opened(VolumeSettings.parse(volume.settings_json).store_url) as store:
+            found = [one for some in stored(store, volume) for one in some]
+    else:
+        with _opened(source) as store:
+            found = backups.find(store)
     if as_json:
         emit_json([describe(one) for one in found])
         return
@@ -122,7 +127,7 @@ def restore(
     as_json: JsonOption = False,
 ) -> None:
     """Create a volume from a backup. File data stays where it is."""
-    from keelfs.admin.backup import dump_file
+    from keelfs.admin.backup import dump_file, merging
     from keelfs.admin.backup.volume_load import load
     from keelfs.cli.commands.volume import describe as describe_volume
 
@@ -137,14 +142,47 @@ def restore(
                 exit_code=ExitCode.NO_VOLUME,
             )
         chosen = fitting[-1]
-        with asked(url, admin_at) as client, byte_progress("restoring", chosen.size) as advance:
-            source = backups.PieceReader(backups.read(opened, chosen))
-            frames = dump_file.checked(source, chosen.name, lambda count: advance(count, chosen.size))
-            done = load(client, frames, name, store, adopt=adopt, force=force)
+        size = sum([link.size for link in chosen.chain]) or chosen.size
+        with asked(url, admin_at) as client, byte_progress("restoring", size) as advance:
+            source = backups.PieceReader(merging.dump_of(opened, chosen, lambda count: advance(count, size)))
+            done = load(client, dump_file.checked(source, chosen.name), name, store, adopt=adopt, force=force)
     if as_json:
         emit_json(describe_volume(done.volume))
     else:
         when = time_text(int(chosen.created_s) * 10**9)[:19]
         say(f"volume {name} is restored to its state at {when} UTC, with {done.nodes} files and directories")
         say(f"mount it with: {command('mount', url)} MOUNTPOINT")
+        if adopt:
+            say(f"the lost volume's data stays in the store until: {command('volume', 'backup', 'delete', url)} --adopted")
     require_data(url, admin_at)
+
+
+def delete(
+    url: Annotated[str, typer.Argument(metavar="URL|PATH", help="The volume.")],
+    name: Annotated[str, typer.Argument(metavar="[BACKUP]", help="As `keelfs volume backup list` shows it.")] = "",
+    adopted: Annotated[
+        bool, typer.Option("--adopted", help="Delete all backups of the lost volume whose objects this one has adopted.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Delete a backup, and release the data that only it keeps. The other backups stay complete."""
+    from keelfs.admin.backup import backup_rounds
+
+    if adopted == bool(name):
+        raise ClientError("give either the name of a backup or --adopted", exit_code=ExitCode.USAGE)
+    with asked(url, admin_at) as client:
+        volume = client.volume(volume_of(url).volume)
+        with _opened(VolumeSettings.parse(volume.settings_json).store_url) as store:
+            lost, own = backup_rounds.stored(store, volume)
+        chosen = lost if adopted else [one for one in lost + own if one.name == name]
+        if name and not chosen:
+            raise ClientError(
+                f"volume {volume.name} has no backup {name}; {command('volume', 'backup', 'list', url)} shows them"
+            )
+        if chosen and not yes:
+            confirm(f"Delete {counted(len(chosen), 'backup', 'backups')} of volume {volume.name}?")
+        backup_rounds.delete(client, volume, chosen)
+    say(f"deleted {counted(len(chosen), 'backup', 'backups')}")
+    if adopted or chosen == lost:
+        say(f"free the data that the volume no longer needs with: {command('gc', url)} --delete")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+from contextlib import suppress
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -20,6 +21,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import usage
 from keelfs.core.invariants.records import require
 from keelfs.core.model import Correction, KeyChange, Usage
+from keelfs.core.snapshots import catalog
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 CHANGES_MAX: Final = 2000  # some 20 ms of the leader's time
@@ -46,6 +48,9 @@ def apply(txn: WriteTxn, ctx: Context, op: Repair) -> Result:
             txn.put(key, value)
     for key, value in corrected:
         txn.put(key, value)
+    for key, _ in list(txn.scan(keys.VOLUME)) if op.changes else ():  # snapshots show a repair, but their backups do not
+        with suppress(CorruptState):  # a later repair mends that record
+            catalog.note_untracked(txn, keys.short_at(key, 1), ctx.version)
     return Result(count=len(op.changes) + len(corrected))
 
 

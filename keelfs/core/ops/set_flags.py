@@ -11,8 +11,9 @@ import errno
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Result, SetFlags
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import KNOWN, PRIVILEGED, TRASH, TRASHED, require_free
+from keelfs.core.inode.inode_flags import KNOWN, NODUMP, PRIVILEGED, TRASH, TRASHED, require_free
 from keelfs.core.inode.permission import require_owner, require_root
+from keelfs.core.snapshots import catalog
 from keelfs.core.tree import directory
 from keelfs.core.txn import WriteTxn
 
@@ -28,6 +29,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:
         require_root(op.cred, "making a file immutable or append-only, or ending that")
+    if catalog.marks(inode) & ~op.flags & NODUMP:  # no backup contains the inode, so none notes this change
+        catalog.note_untracked(txn, inode.volume, ctx.version)
     inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.now_ns, version=ctx.version)
     directory.store(txn, inode)
     return Result(0, "", inode)

@@ -27,7 +27,7 @@ SLOTS: Final = range(1, (1 << SLOT_BITS) - 1)
 #: In place of a directory: the whole volume.
 ANYWHERE: Final = 0
 
-_HEAD: Final = struct.Struct(">BQQQIHQH")
+_HEAD: Final = struct.Struct(">BQQQIHQHQ")
 _SPACE: Final = struct.Struct(">BQQ")
 
 
@@ -77,13 +77,15 @@ class Head(NamedTuple):
     """Sums up the snapshots of one directory. `newest`: a number for each scope, or 0. `version`: of the last change.
     `tasks`: how many of `total` have the scope TASK.
 
-    The head of ANYWHERE sums up the volume as if all were of the first scope. It stays after the last one, for `last_slot`."""
+    The head of ANYWHERE sums up the volume as if all were of the first scope. It stays after the last one, for `last_slot`.
+    Its `untracked` is the version of the last change that the lists of changed keys lack."""
 
     newest: tuple[int, ...] = (0, 0, 0)
     total: int = 0
     last_slot: int = 0
     version: int = 0
     tasks: int = 0
+    untracked: int = 0
 
     @property
     def shown(self) -> int:
@@ -232,7 +234,7 @@ def add(txn: WriteTxn, one: Snapshot) -> None:
         txn.put(keys.snapshot_age(one.volume, directory, scope, one.number), codec.MARK)
         before = head(txn, one.volume, directory)
         last_slot = before.last_slot if is_task else one.slot  # no mount learns a task's slot, so it can be used again at once
-        after = Head(before.newest, before.total + 1, last_slot, one.version, before.tasks + is_task)
+        after = Head(before.newest, before.total + 1, last_slot, one.version, before.tasks + is_task, before.untracked)
         _store_head(txn, one.volume, directory, scope, after)
 
 
@@ -245,6 +247,12 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
         before = head(txn, one.volume, directory)
         after = before._replace(total=before.total - 1, version=version, tasks=before.tasks - (one.scope is Scope.TASK))
         _store_head(txn, one.volume, directory, scope, after)
+
+
+def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
+    """Make the next backup a full one, because an increment would miss a change of this version."""
+    if (before := head(txn, volume, ANYWHERE)).total:
+        txn.put(keys.snapshot_head(volume, ANYWHERE), encode_head(before._replace(untracked=version)))
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
