@@ -67,8 +67,10 @@ class Needed(NamedTuple):
     doomed: SliceSet
     leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
+    origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
 
     def kind(self, slice_id: int) -> Kind:
+        slice_id |= self.origin << ORIGIN_SHIFT
         if slice_id in self.used:
             return Kind.LIVE
         if slice_id in self.doomed:
@@ -76,7 +78,7 @@ class Needed(NamedTuple):
         at = bisect_left(self.leased, slice_id, key=itemgetter(1))
         if at < len(self.leased) and self.leased[at][0] <= slice_id:
             return Kind.WRITING
-        return Kind.LEAKED if 0 < slice_id < self.next_slice else Kind.UNKNOWN
+        return Kind.LEAKED if self.origin or 0 < slice_id < self.next_slice else Kind.UNKNOWN
 
 
 class Count(NamedTuple):
@@ -93,6 +95,13 @@ class Finding(NamedTuple):
     counts: dict[Kind, Count]
     leaked: list[ObjectInfo]
     unknown: list[str]
+
+
+def joined(findings: Sequence[Finding]) -> Finding:
+    """The findings of several prefixes, as one."""
+    counts = {kind: Count(*map(sum, zip(*[one.counts[kind] for one in findings], strict=True))) for kind in Kind}
+    unknown = [name for one in findings for name in one.unknown]
+    return Finding(counts, [info for one in findings for info in one.leaked], unknown[:UNKNOWN_SHOWN])
 
 
 class Metadata(Protocol):

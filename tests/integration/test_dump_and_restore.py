@@ -114,9 +114,15 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
         found.server.start()
         keelfs("volume", "backup", "restore", store, found.url, "--adopt")
         keep_house(found.url)
-        assert seen(found.mount("mnt")) == wanted_last
         keelfs("volume", "backup", "restore", store, found.url_of("oldest"), "--volume", VOLUME, "--backup", oldest)
         assert seen(found.mount("oldest", url=found.url_of("oldest"))) == wanted
+        found.unmount("oldest")
+        keelfs("volume", "destroy", found.url_of("oldest"), "--yes", "--force")
+        before = len(list((home / "objects").rglob("*_*_*")))
+        keelfs("volume", "backup", "delete", found.url, "--adopted", "--yes")
+        keep_house(found.url)
+        assert len(list((home / "objects").rglob("*_*_*"))) < before
+        assert seen(found.mount("mnt")) == wanted_last
 
 
 def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:

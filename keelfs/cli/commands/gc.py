@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -57,21 +58,27 @@ def gc(
         if volume.destroyed:
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
-        def metadata() -> Needed:
-            return needed(client.slices_in_use())
+        def metadata(origin: int) -> Needed:
+            return needed(client.slices_in_use())._replace(origin=origin)
 
-        removed = garbage.Count()
+        objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
+        # A volume that is being loaded does not have all its slices yet.
+        adopted = {number: one.prefix for number, one in objects.origins.items() if one.owned and not volume.loading}
+        findings, removed = [], garbage.Count()
         with (
             store_errors("garbage collection ended early", "Run it again to continue."),
             closing(open_store(json.loads(volume.settings_json)["store"])) as store,
         ):
-            prefix = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
             if delete:
                 claim(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
-            found = garbage.find(store, prefix, metadata, older_than_s, lambda: min(time.time(), client.now_s()))
-            if delete and found.leaked:
-                removed = _remove(store, prefix, found, metadata)
-    facts = describe(volume.name, found, removed)
+            for origin, prefix in ({0: objects.prefix} | adopted).items():
+                read = partial(metadata, origin)
+                found = garbage.find(store, prefix, read, older_than_s, lambda: min(time.time(), client.now_s()))
+                findings.append(found)
+                if delete and found.leaked:
+                    gone = _remove(store, prefix, found, read)
+                    removed = garbage.Count(removed.objects + gone.objects, removed.bytes + gone.bytes)
+    facts = describe(volume.name, garbage.joined(findings), removed)
     if as_json:
         emit_json(facts)
     else:
