@@ -359,7 +359,7 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
         jobs.step()
         if count % 10 == 0:
             one.compare()
-        if count % 50 == 0:
+        if count % (50 if steps <= 200 else 5) == 0:
             assert invariants.check(world.txn) == []
             one.require_each_slice_used_or_queued()
     while jobs.running:
