@@ -187,9 +187,9 @@ def saves_no_data() -> None:
     from keelfs.core import keys
     from keelfs.core.snapshots import preserving
 
-    original = preserving._is_seen
+    original = preserving._needs_saving
 
-    patch(preserving, _is_seen=lambda of, key, old, new: key[:1] != keys.CHUNK and original(of, key, old, new))
+    patch(preserving, _needs_saving=lambda of, key, old, new: key[:1] != keys.CHUNK and original(of, key, old, new))
 
 
 def overlooks_leases() -> None:

@@ -106,7 +106,7 @@ class Dumps:
             yield 0 if one is None else one.number
 
     async def back_up(self, volume: str) -> str:
-        """Write a dump to the volume's store with this node's credentials. Returns the backup as JSON. Raises AdminError."""
+        """Write a backup to the volume's store with this node's credentials. Returns the backup as JSON. Raises AdminError."""
         config = self._resources.config
         if not config.backup_command:
             raise AdminError(errno.EOPNOTSUPP, "no-backups", "this server makes no backups; start it with `keelfs server`")

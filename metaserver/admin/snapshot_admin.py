@@ -1,6 +1,6 @@
 """A directory's snapshots for the dashboard, whose visitors have no session and must get no file data.
 
-The calls carry a few requests of the client protocol. A tenant's pass the same guard as those of its mounts.
+The calls carry a few requests of the client protocol. Those of a tenant pass the same guard as those of its mounts.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
 
 
 def _guard(shown: WithSnapshots, scope: Scope | None) -> Guard | None:
-    """None for an administrator. A plain grant needs one too, which keeps it in its volume."""
+    """None for an administrator. Unlike its mounts, a plain grant gets a guard here: no session keeps it in its volume."""
     if scope is None:
         return None
     grant = replace(scope.grant, snapshots=scope.grant.snapshots or scope.grant.is_plain)

@@ -5,8 +5,8 @@ the copy in a hidden place. The client's own operation comes last and moves the 
 steps, in proportion to the number of entries, and the copy appears completely or not at all.
 
 Rules
- - The snapshot keeps the slices that the copy needs, but may be deleted. A step is read and submitted without a pause, while
-   the snapshot exists. So the log has it before any FinishDeletes of its slices. It counts if the snapshot still exists then.
+ - The snapshot keeps the slices that the copy needs, but may be deleted. A step is read and submitted without a pause, so the
+   log has it before any FinishDeletes of its slices. If the snapshot is gone after a step, the clone fails.
  - When a clone fails, its partial copy is removed like a removed tree (sweeper.py). A new leader does this before it makes
    clones, so two clones never share a key.
  - A Clone that is sent again, with the same seq, joins the one in progress or gets its result.
@@ -89,7 +89,7 @@ class _Clone:
         self.volume = volume
         self.waiting = [done]
         self.progress = Progress(0, 0)
-        self.answered = self.unwanted = False
+        self.answered = self.cancelled = False
         self.task: asyncio.Task[None] | None = None
 
     @property
@@ -139,7 +139,7 @@ class Clones:
         """Cancel the clones of a session that has ended."""
         for clone in self._under_way.values():
             if clone.item.session == session.id:
-                clone.unwanted = True
+                clone.cancelled = True
 
     async def clear(self) -> None:
         """Remove the unfinished clones of earlier leaderships, at the start of a leadership."""
@@ -211,7 +211,7 @@ class Clones:
 
     @contextlib.asynccontextmanager
     async def _source(self, top: Inode) -> AsyncGenerator[_Source | None, None]:
-        """`top` in the snapshot that it belongs to, or in a new one. None if the new one came too late."""
+        """`top` in the snapshot that it belongs to, or in a new one. None if the file has moved before that was created."""
         shown = WithSnapshots(self._txn)
         if not shown.may_be_live(top.ino) and (view := shown.view_of(top.ino)) is not None:
             yield _Source(view, split(top.ino)[1])
@@ -233,7 +233,7 @@ class Clones:
         clone.progress = Progress(0, cost.files + cost.dirs)
         walk, used = source.pieces(cred), 0
         while batch := _next_step(walk):
-            if clone.unwanted:
+            if clone.cancelled:
                 raise FsError(errno.ECANCELED, "the session has ended")
             result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch))
             source.top()
@@ -243,9 +243,9 @@ class Clones:
             clone.progress = clone.progress._replace(done=clone.progress.done + names)
 
     async def _place(self, clone: _Clone) -> Result:
-        landed: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._writes.submit(clone.item, clone.request, partial(settle, landed), clone.volume)
-        return await landed
+        answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        self._writes.submit(clone.item, clone.request, partial(settle, answer), clone.volume)
+        return await answer
 
     async def _drop(self, key: _Key) -> None:
         """Remove a partial copy. This is logged even if none is visible: an earlier step with unknown outcome may still be
@@ -262,7 +262,7 @@ class Clones:
 
 
 def _directory_for(txn: ReadTxn, inode: Inode) -> int:
-    """A smallest directory whose snapshot contains the inode, or 0."""
+    """The directory itself, or one that has a name of the file; 0 if it has no name."""
     return inode.ino if inode.is_dir else next(iter(ancestors.parents_of(txn, inode)), 0)
 
 

@@ -49,7 +49,7 @@ class Overdue(NamedTuple):
 
 
 class Schedules:
-    """`wall_ns`: the time of day. It keeps `overdue` up to date: by volume, and then by directory."""
+    """`wall_ns`: the time of day. Each round updates `overdue`, which is by volume, and then by directory."""
 
     def __init__(
         self,
@@ -101,22 +101,15 @@ class Schedules:
                 continue
             try:
                 one = catalog.by_number(self._txn, volume, codec.decode_counter(value))
-                if (
-                    one
-                    and one.period == schedule.UNDO
-                    and has_expired(one, 0, self._writes.now_ns)
-                    and self._is_writable(volume)
-                ):
+                is_expired = one and one.period == schedule.UNDO and has_expired(one, 0, self._writes.now_ns)
+                if one and is_expired and self._is_writable(volume):
                     await self._delete(volume, one.number)
             except (FsError, CorruptState, ReplicationError) as error:
                 _log.warning("an undo snapshot could not be deleted; retrying later", volume=volume, reason=str(error))
 
     async def _delete(self, volume: int, number: int) -> None:
-        if (
-            (old := catalog.by_number(self._txn, volume, number)) is not None
-            and not old.holds
-            and not mounted_by(self._txn, old)
-        ):
+        old = catalog.by_number(self._txn, volume, number)
+        if old is not None and not old.holds and not mounted_by(self._txn, old):
             await self._call(ops.DeleteSnapshot(volume, number, ops.ROOT))
         await asyncio.sleep(PAUSE_S)
 
@@ -131,24 +124,24 @@ class Schedules:
         keep, numbers = schedule.of_directory(txn, volume.id, ino), sorted(catalog.numbers(txn, volume.id, ino, Scope.USER))
         existing = [one async for number in paced(numbers) if (one := catalog.by_number(txn, volume.id, number)) is not None]
         if footprint.find(txn, ino) is None:
-            await self._wind_up(volume.id, ino, keep._asdict(), existing)
+            await self._expire_all(volume.id, ino, keep._asdict(), existing)
             return
         due = plan(keep._asdict(), existing, self._wall_ns(), self._writes.now_ns)
         for number in due.delete:
             if schedule.of_directory(txn, volume.id, ino) != keep:  # the user may want to keep more now
                 return
             await self._delete(volume.id, number)
-        if not due.create or not await self._is_in_place(volume, ino):
+        if not due.create or not await self._is_reachable(volume, ino):
             return
         await self._leases.settled(volume.id, [ino])
         path = await self._path(volume, ino, existing[-1].path if existing else b"")
         for period, name in due.create.items():
-            if await self._is_in_place(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:
+            if await self._is_reachable(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:
                 await self._call(ops.CreateSnapshot(ino, name, ops.ROOT, path, period=period))
             await asyncio.sleep(PAUSE_S)
 
-    async def _wind_up(self, volume: int, ino: Ino, keep: dict[str, int], existing: list[Snapshot]) -> None:
-        """The directory is gone. Its schedule ends after the last of its snapshots."""
+    async def _expire_all(self, volume: int, ino: Ino, keep: dict[str, int], existing: list[Snapshot]) -> None:
+        """For a directory that is gone: delete its snapshots as they expire, and then its schedule."""
         own = [one for one in existing if keep.get(one.period)]
         for one in own:
             if has_expired(one, keep[one.period], self._writes.now_ns):
@@ -156,7 +149,7 @@ class Schedules:
         if not own:
             await self._call(ops.ScheduleSnapshots(volume, ino, 0, 0, 0, ops.ROOT))
 
-    async def _is_in_place(self, volume: Volume, ino: int) -> bool:
+    async def _is_reachable(self, volume: Volume, ino: int) -> bool:
         """False if the directory is removed or in the trash. New snapshots would then replace those that the user needs."""
         async for _ in paced(ancestors.LEVELS):
             inode = footprint.find(self._txn, ino)

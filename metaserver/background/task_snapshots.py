@@ -1,6 +1,6 @@
 """The snapshots that the service creates to read a tree at one moment, for as long as a clone or a dump takes.
 
-Users neither see them nor pay for them. They count against no limit, and do not advance the volume's turn of slots.
+Users neither see them nor pay for them. They count against no limit, and the next snapshot may use the same slot.
 """
 
 from __future__ import annotations

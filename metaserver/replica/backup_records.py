@@ -57,13 +57,13 @@ def file_of(txn: ReadTxn, about: Header, snapshot: Snapshot, since: str) -> Iter
 
 
 class _Walk:
-    """The keys of removed inodes are not deleted: no entry leads to them. An inode that comes back replaces them."""
+    """Yields the records. Only the inode key of a removed inode is emptied. Its other keys stay, unless it comes back."""
 
     def __init__(self, txn: ReadTxn, snapshot: Snapshot, base: Snapshot | None) -> None:
         self._txn = Paged(txn)
         self._snapshot = snapshot
-        self._view = Paged(SnapshotView(txn, snapshot))
-        self._inode = SnapshotView(txn, snapshot).inode
+        view = SnapshotView(txn, snapshot)
+        self._view, self._inode = Paged(view), view.inode
         self._base = base
         self._linked: set[int] = set()  # files with several names that are done
         self._has_directory = lru_cache(4096)(self._leads_to_root)
@@ -103,7 +103,7 @@ class _Walk:
         view, kind, new = self._view, key[:1], self._inode(old.ino)
         if new is None or not self._may_have(new):
             if kind == keys.INODE:
-                yield Record(key=key, value=b"")  # its entry may have stayed, if backups now leave it out
+                yield Record(key=key, value=b"")  # the restore skips entries that lead to an empty inode
         elif kind == keys.LISTING and (value := view.get(key)) is not None:
             if keys.number_at(key, 9) < old.next_cookie:
                 yield from self._entries(iter([(key, value)]))
@@ -132,9 +132,9 @@ class _Walk:
 
     def _entries(self, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[Record]:
         """These entries, and everything below them that the base lacks."""
-        trail = [entries]
-        while trail:
-            for key, value in trail[-1]:
+        stack = [entries]
+        while stack:
+            for key, value in stack[-1]:
                 yield Record(key=key, value=value)
                 ino = codec.entry_ino(value)
                 if ino in self._linked or self._is_in_base(ino):
@@ -144,10 +144,10 @@ class _Walk:
                 if ancestors.has_links(inode):
                     self._linked.add(ino)
                 elif inode.is_dir:
-                    trail.append(self._view.scan(keys.listings(ino)))
+                    stack.append(self._view.scan(keys.listings(ino)))
                     break
             else:
-                trail.pop()
+                stack.pop()
 
     def _is_in_base(self, ino: int) -> bool:
         """False if in doubt. An inode that got a new name has changed, so its history lists the snapshots that contain it."""

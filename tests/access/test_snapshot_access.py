@@ -207,20 +207,16 @@ async def test_the_admin_port_confines_a_tenant_and_gives_no_data(site: Site, ad
             return not isinstance(await call(f"Admin.{method}Snapshots", volume="vol", path=path, request=asked), Failure)
 
     create = pb.CreateSnapshot(ino=own.top, name=b"v1", scope=Scope.BACKUP)
-    assert [await works(who, "Change", create_snapshot=create) for who in ("may-not", "no-owner", "may")] == [
-        False,
-        False,
-        True,
-    ]
+    for who in ("may-not", "no-owner", "may"):
+        assert await works(who, "Change", create_snapshot=create) == (who == "may")
     (mine,) = catalog.of_directory(site.server.store, admin.attached.volume_id, own.top)
     assert mine.scope is Scope.USER
     assert await works("may-not", "Read", readdir=pb.ReadDir(ino=old(mine.number, own).top))
-    assert not await works("may", "Read", b"unvisited")
+    for path in (b"visited", b"unvisited"):
+        assert await works("may", "Read", path, getattr=pb.GetAttr(ino=own.top)) == (path == b"visited")
     assert not await works("may", "Read", readdir=pb.ReadDir(ino=old(theirs, other).top))
     assert not await works("may", "Read", list_snapshots=pb.ListSnapshots(ino=other.top))
     assert not await works("may", "Read", read_slices=pb.ReadSlices(ino=own.file, chunks=1))
     assert not await works("may", "Read", delete_snapshot=pb.DeleteSnapshot(number=mine.number))
-    assert [await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=one)) for one in (theirs, mine.number)] == [
-        False,
-        True,
-    ]
+    assert not await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=theirs))
+    assert await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=mine.number))

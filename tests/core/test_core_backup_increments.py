@@ -92,8 +92,7 @@ def test_a_restored_increment_equals_a_dump(seed: int, tmp_path: Path, monkeypat
 
 
 def mkdir(world: World, parent: int, name: bytes) -> Ino:
-    world.do(e.MkDir(Ino(parent), name, 0o755, 0, ROOT))
-    return reads.lookup(world.txn, parent, name).ino
+    return world.inode_of(e.MkDir(Ino(parent), name, 0o755, 0, ROOT)).ino
 
 
 def test_an_increment_costs_the_same_however_large_the_changed_directory_is(tmp_path: Path) -> None:
@@ -141,7 +140,7 @@ def test_the_backup_after_a_repair_has_the_repair(tmp_path: Path) -> None:
     world.do(e.SetXattr(world.root, b"user.a", b"1", 0, ROOT))
     series.back_up()
     assert not world.serve(e.Repair((KeyChange(key, repair.digest(b"1"), b"2"),), ())).errno
-    series.back_up()
+    assert not series.back_up().base
 
 
 def test_a_restore_names_the_missing_link_before_it_loads_anything(tmp_path: Path) -> None:

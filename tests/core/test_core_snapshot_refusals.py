@@ -35,10 +35,8 @@ def test_names_numbers_and_holds_are_limited(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
     world, size = World("{}"), 1 << 20
-    top = world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).inode
-    assert top is not None
-    file = world.do(e.Create(top.ino, b"f", 0o644, 0, True, ROOT)).inode
-    assert file is not None
+    top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+    file = world.inode_of(e.Create(top.ino, b"f", 0o644, 0, True, ROOT))
     assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, top.ino, Limits(4 * size))).errno
     first, numbers = world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first, []
 
@@ -71,10 +69,8 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
 def test_a_capacity_bounds_what_snapshots_keep() -> None:
     size = 1 << 20
     world = World(f'{{"capacity_bytes": {2 * size}}}')
-    top = world.do(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).inode
-    assert top is not None
-    file = world.do(e.Create(top.ino, b"f", 0o644, 0, True, ROOT)).inode
-    assert file is not None
+    top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+    file = world.inode_of(e.Create(top.ino, b"f", 0o644, 0, True, ROOT))
     first, created = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first, []
     for turn in range(5):
         world.do(e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False))

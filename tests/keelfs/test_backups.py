@@ -202,7 +202,9 @@ def test_a_damaged_link_is_reported_and_the_next_backup_is_a_full_one(store: Loc
     assert not any(cluster.round_at(hour) for hour in (1, 2, 3))
     _, second, third = backups.find(store)
     key = f"{second.start}r0"
-    store.delete([key]) if is_missing else store.put(key, [bytes(second.size)])
+    store.delete([key])
+    if not is_missing:
+        store.put(key, [bytes(second.size)])
     assert cluster.round_at(4).endswith(f"cannot be restored: {second.name}, {third.name}")
     assert second.name in cluster.noted["v"]["backup_error"]
     assert not cluster.round_at(5)

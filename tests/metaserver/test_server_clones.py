@@ -26,7 +26,7 @@ from keelfs.raft.errors import NotLeader, OutcomeUnknown
 ENFORCED = Cred(0, 0, (), True)
 
 
-class Clonery(Bench):
+class CloneBench(Bench):
     """A volume with a directory `src` of files, each with a slice; steps are of two pieces."""
 
     format = formats.NEWEST
@@ -110,8 +110,8 @@ def _small_steps(monkeypatch):
     monkeypatch.setattr(paging, "_PAGE", 2)
 
 
-async def ready() -> Clonery:
-    bench = Clonery()
+async def ready() -> CloneBench:
+    bench = CloneBench()
     await bench.fill()
     await bench.clones.clear()
     return bench

@@ -1,7 +1,7 @@
 """Automatic backups: finds the volumes that are due and backs them up.
 
 The leader does this from its own state. Every few minutes its server starts `keelfs volume backup run --due` as a separate
-process, which requests the dumps from that node and writes them to the volumes' stores. So nothing in the server waits for a
+process, which requests the metadata from that node and writes it to the volumes' stores. So nothing in the server waits for a
 store. Credentials for the stores come from the server's environment.
 
 A backup is made from a snapshot, which keeps its data. The snapshot is created before the backup, and deleted after it. So a
@@ -73,10 +73,10 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
         if due_only and last_s and _is_recent(last_s, now_s, interval_s):
             continue
         try:
-            done = _one(client, volume, now_s, interval_s if due_only else 0)
+            done = _back_up(client, volume, now_s, interval_s if due_only else 0)
         except (ClientError, ValueError) as error:
             done = Done(volume.name, None, 0, str(error))
-        _note(client, fields, done, now_s)
+        _save_result(client, fields, done, now_s)
         if done.made is not None or done.error:
             yield done
 
@@ -97,10 +97,10 @@ def _require_admin(client: AdminClient) -> None:
 
 
 def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:
-    """As `run`, but the leader does the work. The caller needs neither the dumps nor the keys of the stores."""
+    """As `run`, but the leader does the work. The caller needs neither the metadata nor the keys of the stores."""
     for name in names or [one.name for one in client.volumes() if not one.destroyed and not one.loading]:
         try:
-            yield Done(name, backups.Backup(**json.loads(client.run_backup(name))), 0, "")
+            yield Done(name, Backup(**json.loads(client.run_backup(name))), 0, "")
         except ClientError as error:
             yield Done(name, None, 0, str(error).removeprefix(f"volume {name} is not backed up: "))
 
@@ -131,7 +131,7 @@ def _adopted(volume: admin_pb2.Volume) -> list[str]:
     return [prefix for prefix in owned_prefixes(volume) if prefix != _prefix(volume)]
 
 
-def _one(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
+def _back_up(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
     """Back up one volume, unless its store has a backup that is younger than the interval. For a volume without a backup, this
     check also shows early that the store cannot be reached."""
     if interval_s and volume.HasField("quarantine"):
@@ -161,10 +161,8 @@ def _base(volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> tuple[Ba
     found = backups.find(store, prefix)
     if found and (link := backups.damaged_link(store, found[-1])):
         lost = ", ".join([one.name for one in found if any(link == used.name for used in one.chain)])
-        return (
-            None,
-            f"the metadata of {link} is damaged or missing, so a full backup was made; these cannot be restored: {lost}",
-        )
+        why = f"the metadata of {link} is damaged or missing, so a full backup was made"
+        return None, f"{why}; these cannot be restored: {lost}"
     return found[-1] if found and _count(volume) > 1 and backups.may_extend(found[-1]) else None, ""
 
 
@@ -224,7 +222,7 @@ def _release_without_backup(client: AdminClient, volume: admin_pb2.Volume) -> No
             _log.warning("the snapshots of removed backups could not be deleted", volume=volume.name, why=str(error))
 
 
-def _note(client: AdminClient, fields: dict[str, Any], done: Done, now_s: float) -> None:
+def _save_result(client: AdminClient, fields: dict[str, Any], done: Done, now_s: float) -> None:
     """Save the result. If that fails, the backup appears overdue after a while, which is reported too."""
     changes: dict[str, Any] = {}
     if done.error[:_ERROR_MAX] != fields.get("backup_error", ""):
@@ -250,7 +248,7 @@ class Rounds:
         threading.Thread(target=self._run, name="backups", daemon=True).start()
 
     def stop(self) -> None:
-        """Start no more rounds; the current one continues to its end."""
+        """Start no more rounds, and terminate the current one."""
         self._ended.set()
         child = self._child
         if child is not None:

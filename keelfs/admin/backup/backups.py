@@ -59,7 +59,7 @@ class Link(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A backup's description, known without reading the dump."""
+    """A backup's description, known without reading its parts."""
 
     name: str  # <time>_<id>
     prefix: str
@@ -111,11 +111,11 @@ def save(
     chain = (*earlier, Link(name, size, tuple(checksums))) if snapshot else ()
     counts = end.files, end.directories, end.bytes, len(checksums), size
     made = Backup(name, prefix, header.volume, header.index, now_s, *counts, number, bool(snapshot), header.base, chain)
-    facts = asdict(made)
+    fields = asdict(made)
     if not snapshot:
         # Release 0.2.0 ignores a backup with a field that it does not know.
-        del facts["keeps_data"], facts["base"], facts["chain"]
-    store.put(f"{start}{_COMPLETE}", [json.dumps(facts).encode()])
+        del fields["keeps_data"], fields["base"], fields["chain"]
+    store.put(f"{start}{_COMPLETE}", [json.dumps(fields).encode()])
     if earlier and header.base not in names(store, prefix):  # `remove` may not have seen this chain
         remove(store, prefix, [made])
         raise ClientError(f"backup {header.base} was deleted while the next one was made; try again")
@@ -148,9 +148,9 @@ def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     for key in [info.key for info in store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")]:
         match = _KEY.fullmatch(key)
         if match is not None and match[3] == _COMPLETE:
-            facts = _facts(bytes(store.get(key)))
-            if facts is not None and (facts.prefix, facts.name) == (match[1], match[2]):
-                found.append(facts)
+            one = _decoded(bytes(store.get(key)))
+            if one is not None and (one.prefix, one.name) == (match[1], match[2]):
+                found.append(one)
     found.sort(key=lambda one: (one.number, one.created_s, one.name))
     last_s = {one.prefix: one.created_s for one in found}  # numbers compare only within a volume
     return sorted(found, key=lambda one: (last_s[one.prefix], one.prefix))
@@ -162,7 +162,7 @@ def names(store: ObjectStore, prefix: str) -> set[str]:
     return {match[2] for match in matches if match is not None and match[3] == _COMPLETE}
 
 
-def _facts(raw: bytes) -> Backup | None:
+def _decoded(raw: bytes) -> Backup | None:
     try:
         found: dict[str, Any] = json.loads(raw)
         one = Backup(**found)

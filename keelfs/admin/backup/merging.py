@@ -61,7 +61,7 @@ def dump_of(store: ObjectStore, backup: Backup, advance: Callable[[int], None] =
 
 
 class _Merged:
-    """A ReadTxn with the keys of a backup."""
+    """A ReadTxn with the keys of a backup. An empty inode was removed or is left out, so listings skip it."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._run = database.execute

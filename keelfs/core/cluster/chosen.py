@@ -49,9 +49,7 @@ class Chosen:
         self._txn = txn
         self._choice = choice
         self._parts: dict[int, Part] = {}
-        self._below = dict.fromkeys(
-            directories(choice).values(), True
-        )  # directory -> whether it is chosen or below a chosen one
+        self._below = dict.fromkeys(directories(choice).values(), True)  # the known answers of `has_directory`
 
     def saved_inode(self, ino: int) -> Inode | None:
         """An inode as a snapshot has it, if it has changed since. It may be gone."""

@@ -77,8 +77,8 @@ class Head(NamedTuple):
     """Sums up the snapshots of one directory. `newest`: a number for each scope, or 0. `version`: of the last change.
     `tasks`: how many of `total` have the scope TASK.
 
-    The head of ANYWHERE sums up the volume as if all were of the first scope. It stays after the last one, for `last_slot`.
-    Its `untracked` is the version of the last change that the lists of changed keys lack."""
+    The head of ANYWHERE sums up the volume, with all scopes in `newest[0]`. It outlasts the snapshots, to keep `last_slot`.
+    Its `untracked` is the version of the last change that an incremental backup would miss."""
 
     newest: tuple[int, ...] = (0, 0, 0)
     total: int = 0

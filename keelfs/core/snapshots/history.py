@@ -105,7 +105,7 @@ def chunk_of(key: bytes, value: bytes) -> bytes | None:
     """The extents, if this pair of the state owns slices: a live chunk, or the saved version of one that existed."""
     if key[:1] == keys.CHUNK:
         return value
-    return decode_saved(value).value if key[:1] == keys.VERSION and key[9:10] == keys.CHUNK else None
+    return saved_value(value) if key[:1] == keys.VERSION and key[9:10] == keys.CHUNK else None
 
 
 def cookie_of(key: bytes, value: bytes) -> int:
@@ -130,7 +130,7 @@ def find(txn: ReadTxn, ino: int) -> History | None:
 
 def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] | None:
     """The pair of the state with the version of a key that this snapshot reads. None: it reads the live key."""
-    # A search takes five times as long as a read. But most entries of a changed directory have no version.
+    # Try a read first: a search takes five times as long. Not for directory entries, most of which have no version.
     if key[0] not in ENTRIES and (value := txn.get(own := keys.version(key, number))) is not None:
         return own, value
     after = keys.version(key, number - 1)
@@ -179,7 +179,7 @@ def store(txn: WriteTxn, ino: int, old: History | None, new: History | None) -> 
 
 
 def note_change(txn: WriteTxn, volume: int, key: bytes, number: int) -> None:
-    """Record that a key has changed after this snapshot. Removal finds its work in this list."""
+    """Record that a key has changed after this snapshot. Removal, diffs and incremental backups read this list."""
     txn.put(keys.changed(number, key), codec.encode_count(volume))
 
 

@@ -122,7 +122,7 @@ class WithSnapshots:
         return ((_renumbered(key, upper), self._shown(view, number, kind, value)) for key, value in pairs)
 
     def may_be_live(self, ino: int) -> bool:
-        """Like `is_live`, and also right after so many restores that live numbers are as high as those of snapshots."""
+        """Like `is_live`, but also true for a live inode above INO_BITS. Restores and promotions can skip that far."""
         return is_live(ino) or self._get(keys.inode(ino)) is not None
 
     def is_read_only(self, ino: int) -> bool:
@@ -144,7 +144,7 @@ class WithSnapshots:
             return None
         view = SnapshotView(self._txn, snapshot)
         inode = view.inode(ino)
-        passed = None if inode is None else self._way_up(view, inode) if inode.is_dir else [ino]
+        passed = None if inode is None else self._ancestors(view, inode) if inode.is_dir else [ino]
         if passed is None:
             return None
         for one in passed:
@@ -156,8 +156,8 @@ class WithSnapshots:
             self._views.clear()
         self._views[number] = view
 
-    def _way_up(self, view: SnapshotView, start: Inode) -> list[int] | None:
-        """The directories from `start` up to one that is known to be in the snapshot. None if there is no such way."""
+    def _ancestors(self, view: SnapshotView, start: Inode) -> list[int] | None:
+        """The directories from `start` up to one that is known to be in the snapshot. None if `start` is outside it."""
         snapshot, passed = view.snapshot, list[int]()
         inode: Inode | None = start
         while inode is not None:
@@ -183,7 +183,7 @@ class WithSnapshots:
             child = upper | codec.entry_ino(value)
             self._remember(child, view)  # the caller asks for it next
             return codec.with_entry_ino(value, child)
-        if kind == keys.TREE:  # the limits of then do not apply now, nor do those above
+        if kind == keys.TREE:  # without limits: neither its old quota nor those above it apply
             account = codec.decode_account(value)
             parent = 0 if ino == view.snapshot.directory else upper | account.parent
             return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)

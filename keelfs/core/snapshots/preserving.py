@@ -28,15 +28,14 @@ from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import merge
 
-#: One entry visits at most this many directories, and a file's names in at most _PARENTS_MAX. Then it assumes that any snapshot
-#: of the volume may contain the inode.
+#: One log entry visits at most _REACH directories, and _PARENTS_MAX parents of a file. Beyond that, the history becomes vague.
 _REACH: Final = 2 * ancestors.REACH
 _PARENTS_MAX: Final = 64
 _SLOWDOWN: Final = 5
 #: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
 _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
 _EVERY: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
-#: Most entries change the accounts of the same directories as the one before.
+#: Most log entries change the accounts of the same directories as the one before.
 _decode_inode: Final = lru_cache(1024)(codec.decode_inode)
 
 
@@ -123,7 +122,7 @@ class Preserver:
                 elif (new := self.get(key)) != old:
                     if ino not in histories:
                         histories[ino] = self._updated(ino)
-                    if (found := histories[ino]) is not None and _is_seen(found, key, old, new):
+                    if (found := histories[ino]) is not None and _needs_saving(found, key, old, new):
                         self._save_once(key, old, found)
         self._before.replaced.clear()
         while self._charges:
@@ -229,7 +228,7 @@ def _inherited(spans: tuple[Span, ...], version: int, flags: int) -> tuple[Span,
     return tuple([one for one in clipped if one.directory == ANYWHERE or not flags & LEFT_OUT[Scope(one.scope)]])
 
 
-@lru_cache(1024)  # most entries pass the same directories as the one before
+@lru_cache(1024)  # most log entries pass the same directories as the one before
 def _of_child(
     above: tuple[Span, ...], ino: int, version: int, flags: int, head: bytes | None, past: bytes | None
 ) -> tuple[Span, ...]:
@@ -239,7 +238,7 @@ def _of_child(
     return tuple(dict.fromkeys([*_inherited(above, version, flags), *own, *(history.decode(past).spans if past else ())]))
 
 
-def _is_seen(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:
+def _needs_saving(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:
     """Whether a snapshot would see this change of a key. The inode itself is saved with its history."""
     if key[0] not in history.ENTRIES:
         return key[:1] != keys.INODE

@@ -21,7 +21,7 @@ from keelfs.core.snapshots.history import History, Saved
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: A key is as much work as this many inodes of a removed tree, and this many slices are as much as one.
+#: The unit of work is the removal of one inode. A key costs _KEY_WORK units, and _SLICES_PER_INODE slices cost one.
 _KEY_WORK: Final = 3
 _SLICES_PER_INODE: Final = 3
 
@@ -46,7 +46,7 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
         txn.delete(page[done])
         removal.pass_on(page[done][len(prefix) :])
         done += 1
-    removal.settle()
+    removal.store_charges()
     # Changes may save further versions until their inode's turn has come. So the work ends with an empty scan from the start.
     if page or after:
         txn.put(marker, codec.MARK + (page[done - 1][len(prefix) :] if page else b""))
@@ -68,7 +68,7 @@ def would_drop(txn: ReadTxn, number: int, after: bytes, limit: int) -> tuple[Cou
         older = _older(txn, found, number)
         work += 10 * (1 + len(found.spans if found else ()))  # a search takes as long as ten reads
         read = history.version_for(txn, key, older[-1]) if older else None
-        if saved is not None and (read is None or read[0] != number) and (chunk := history.decode_saved(saved).value):
+        if saved is not None and (read is None or read[0] != number) and (chunk := history.saved_value(saved)):
             held = extents.slices(chunk)
             dropped.update(held)
             work += len(held)
@@ -76,7 +76,7 @@ def would_drop(txn: ReadTxn, number: int, after: bytes, limit: int) -> tuple[Cou
 
 
 def _older(txn: ReadTxn, found: History | None, number: int) -> list[int]:
-    """Of each span of an inode, the newest snapshot before `number`. The last is the heir of its versions."""
+    """Of each span of an inode, the newest snapshot before `number`. The last one inherits its versions."""
     if found is None:
         return []
     spans = [one._replace(last=min(one.last, number - 1)) for one in found.spans]
@@ -133,6 +133,6 @@ class _Removal:
         spans = tuple([one._replace(last=min(one.last, newest)) for one in old.spans if one.first <= newest])
         return History(old.volume, newest, codec.decode_inode(keys.number_at(key), read[1].value).next_cookie, spans)
 
-    def settle(self) -> None:
+    def store_charges(self) -> None:
         for number, more in self._charges.items():
             catalog.charge(self._txn, self._volume, number, more)

@@ -94,8 +94,8 @@ async def snapshot_of(tree: Tree, entry: CatalogEntry) -> pb.SnapshotInfo | None
 async def data_of(tree: Tree, entry: CatalogEntry) -> int:
     """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
     if entry.is_in_snapshot:
-        is_begun = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, MADE)
-        found = None if is_begun else await snapshot_of(tree, entry)
+        is_unfinished = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, MADE)
+        found = None if is_unfinished else await snapshot_of(tree, entry)
         return found.root if found else 0
     ino = await tree.find(entry.path)
     if not ino or entry.handle.kind is HandleKind.SNAPSHOT:
@@ -144,7 +144,7 @@ async def add_reader(tree: Tree, claim: CatalogEntry, snapshot: Handle) -> None:
     """Keep the snapshot until the claim is erased. Raises CsiError (NOT_FOUND)."""
     entry, _ = await existing(tree, snapshot)
     await tree.directory(entry.ino, _READER + claim.handle.name, 0o700)
-    await existing(tree, snapshot)
+    await existing(tree, snapshot)  # a deletion may have missed this reader
     await tree.set_xattr(claim.ino, MADE, b"0")
 
 

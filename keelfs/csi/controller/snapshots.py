@@ -36,7 +36,7 @@ async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
         record = Record(name=name, source=str(source), path=path, skip_trash=begun is None or begun.record.skip_trash)
         async with catalog.entered(tree, handle, record) as entry:
             if entry.is_in_snapshot:
-                await tree.hold_snapshot(await _taken(tree, entry, source))
+                await tree.hold_snapshot(await _create_once(tree, entry, source))
             return await _described(tree, handle)
 
 
@@ -56,7 +56,7 @@ async def _path(tree: Tree, source: Handle, handle: Handle) -> str:
     return joined(claim.record.path, SNAPSHOTS, handle.name)
 
 
-async def _taken(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
+async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
     """Create the entry's snapshot unless it exists; returns its number."""
     if found := await catalog.snapshot_of(tree, entry):
         return found.number
@@ -69,17 +69,17 @@ async def _taken(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
         raise CsiError(error.code, f"{error}. After an upgrade from 0.2, run `keelfs cluster finalize` first") from error
     if found := await catalog.snapshot_of(tree, entry):
         return found.number
-    await catalog.existing(tree, source)
+    await catalog.existing(tree, source)  # NOT_FOUND if the claim was deleted meanwhile
     raise CsiError(StatusCode.FAILED_PRECONDITION, f"the claim has a file or directory named {SNAPSHOTS} at its top; rename it")
 
 
 async def _described(tree: Tree, handle: Handle) -> csi.Snapshot:
     entry, ino = await catalog.existing(tree, handle)
-    told = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, ready_to_use=True)
+    snapshot = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, ready_to_use=True)
     if found := await catalog.snapshot_of(tree, entry):
-        told.size_bytes = found.size
-        told.creation_time.FromNanoseconds(found.created_ns)
+        snapshot.size_bytes = found.size
+        snapshot.creation_time.FromNanoseconds(found.created_ns)
     elif directory := await tree.child(await tree.find(posixpath.dirname(handle.entry)), handle.name):
-        told.size_bytes = (await tree.account(ino)).bytes_used
-        told.creation_time.FromSeconds(directory.mtime_s)  # the clone of version 0.2 was the last change of the entry
-    return told
+        snapshot.size_bytes = (await tree.account(ino)).bytes_used
+        snapshot.creation_time.FromSeconds(directory.mtime_s)  # the clone of version 0.2 was the last change of the entry
+    return snapshot
