@@ -224,6 +224,22 @@ def test_an_increment_fails_if_its_base_is_removed_meanwhile(store: LocalDir) ->
     assert not links(store)
 
 
+def test_a_slow_backup_fails_if_another_process_has_deleted_its_snapshot(
+    store: LocalDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = WithSnapshots(store)
+    assert not cluster.round_at(1)
+
+    def slowly(*_: object) -> Iterator[bytes]:
+        monkeypatch.undo()
+        assert not cluster.round_at(5)
+        yield dump(version=dump_frames.OF_RECORDS)
+
+    monkeypatch.setattr(cluster, "dump", slowly)
+    assert "lost its snapshot" in cluster.round_at(2)
+    assert set(cluster.snapshots) == backups.names(store, "v") == links(store)
+
+
 def test_a_lower_count_frees_space_although_no_backup_can_be_made(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = WithSnapshots(store)
     assert not any(cluster.round_at(hour) for hour in (1, 2, 3))

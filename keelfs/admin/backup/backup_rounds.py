@@ -38,7 +38,7 @@ INTERVAL_DEFAULT_S: Final = 3600
 COUNT_DEFAULT: Final = 24
 #: The first check comes early, so that the operator sees missing credentials soon.
 FIRST_S: Final = 30.0
-#: A younger snapshot may belong to a backup that is being written. The server ends a dump after half of this time.
+#: A younger snapshot may belong to a backup that is being written. A slower backup fails if it loses its snapshot.
 UNDER_WAY_S: Final = 7200.0
 #: A snapshot that is older than all backups in the store stays this long. Its backup may be in an earlier store, or on a disk
 #: that is not mounted at the moment.
@@ -195,7 +195,11 @@ def _save(
     name = backups.new_name(now_s)
     try:
         client.backup_snapshots(volume.name, create=[name])
-        return backups.save(store, prefix, client.dump(volume.name, b"", name, base.name if base else ""), now_s, name, base)
+        made = backups.save(store, prefix, client.dump(volume.name, b"", name, base.name if base else ""), now_s, name, base)
+        if name not in client.backup_snapshots(volume.name):
+            backups.remove(store, prefix, [made])
+            raise ClientError(f"backup {name} took so long that it lost its snapshot to another backup command; try again")
+        return made
     except ClientError:
         with suppress(ClientError):  # the first error is the one to report
             _release(client, volume.name, store, prefix, [name])
