@@ -19,8 +19,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from keelfs.base.log import get_logger
-from keelfs.core import codec, keys
 from keelfs.core import entry as ops
+from keelfs.core import footprint, keys
 from keelfs.core.cluster import chosen, mirror
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
@@ -81,7 +81,7 @@ class Copying:
             if result.errno or result.again:
                 continue
             if isinstance(op, ops.CommitSlices) and result.inode is not None:
-                if (inode := self._inode(op.ino)) is None or wanted.has(inode):
+                if (inode := footprint.find(self._txn, op.ino)) is None or wanted.has(inode):
                     self._committed(op, result.inode.volume)
             elif isinstance(op, ops.CompactChunk):
                 self._rewritten(wanted, [op.ino], op.slice, sum([length for _, length in op.ranges]))
@@ -103,21 +103,17 @@ class Copying:
 
     def _rewritten(self, wanted: Chosen, files: Sequence[int], slice_id: int, size: int) -> None:
         """Record a slice to which a compaction has moved data of these files."""
-        inodes = [self._inode(ino) for ino in files]
+        inodes = [footprint.find(self._txn, ino) for ino in files]
         if copied := next((one for one in inodes if one is not None and wanted.has(one)), None):
             self._add(Arrival(slice_id, size, copied.volume))
         elif None in inodes:  # gone since, but perhaps shared before
             self._forget()
 
-    def _inode(self, ino: int) -> Inode | None:
-        value = self._txn.get(keys.inode(ino))
-        return None if value is None else codec.decode_inode(ino, value)
-
     def _bring(self, wanted: Chosen, ino: int) -> None:
         """Record the slices of an existing inode that was moved to where data is copied, if it is still there or a
         snapshot has it there."""
         saved = wanted.saved_inode(ino)
-        inode = self._inode(ino) or saved
+        inode = footprint.find(self._txn, ino) or saved
         if inode is None or not wanted.has(inode):
             return
         if inode.is_dir or saved is not None:
