@@ -1,6 +1,7 @@
 """Removes the objects of a destroyed volume. Its metadata must be gone already: this does not check whether it needs an object.
 
-Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py).
+Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py). Adopted
+objects stay while the lost volume has backups: whoever destroys a restored volume may want to restore another backup.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentia
         for origin in objects.origins.values():
             if not origin.owned and uuid:
                 sharing.withdraw(store, origin.prefix, uuid)
-        for prefix in dict.fromkeys([objects.prefix, *(one.prefix for one in objects.origins.values() if one.owned)]):
+        for prefix in objects.owned():
+            if prefix != objects.prefix and sharing.is_borrowed(store, prefix, sharing.BACKUPS):
+                continue
             sharing.withdraw(store, prefix, sharing.BACKUPS)
             keys = iter([*_deletable(store, prefix), *(info.key for info in store.list(f"{_BACKUPS}/{prefix}/"))])
             while batch := list(islice(keys, _BATCH)):

@@ -41,6 +41,11 @@ def withdraw(store: ObjectStore, prefix: str, borrower: str) -> None:
     store.delete([info.key for info in store.list(f"{prefix}/{FOLDER}/{borrower}_")])
 
 
+def is_borrowed(store: ObjectStore, prefix: str, borrower: str) -> bool:
+    """Whether the borrower has a note."""
+    return any(store.list(f"{prefix}/{FOLDER}/{borrower}_"))
+
+
 def is_note(key: str) -> bool:
     """Whether an object is one of these notes or the owner record."""
     return key.split("/")[1:2] == [FOLDER]

@@ -9,6 +9,8 @@ import random
 import shutil
 import subprocess
 import time
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ import pytest
 from keelfs.admin.backup import dump_file
 from keelfs.admin.backup.volume_load import load
 from keelfs.admin_client import client_for
+from keelfs.base.errors import ClientError
 from keelfs.config.target import server_admin_addresses
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration import made_dump
@@ -227,6 +230,25 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
             json.loads(keelfs("volume", "dump", "--verify", name, "--json").stdout) for name in (file, home / "again")
         )
         assert [first[key] for key in ("files", "names", "bytes")] == [second[key] for key in ("files", "names", "bytes")]
+
+
+@pytest.mark.soak
+def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) -> None:
+    store, file, kept = f"file://{home}/objects", home / "dump", home / "objects/made/chunks/0/0/1_0_1"
+    made_dump.write(file, 1, store)
+    kept.parent.mkdir(parents=True)
+    kept.write_bytes(b"x")
+    with Cluster(home, store=store) as cluster:
+        cluster.server.start()
+        with (
+            closing(client_for(server_admin_addresses(cluster.address, ""))) as client,
+            dump_file.opened(str(file)) as source,
+            pytest.raises(ClientError, match="no end"),
+        ):
+            load(client, islice(dump_file.checked(source, str(file)), 1), VOLUME, "", adopt=True)
+        keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
+        keelfs("volume", "destroy", cluster.url, "--yes", "--force")
+        assert kept.exists()
 
 
 @pytest.mark.soak

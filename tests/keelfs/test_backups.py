@@ -240,6 +240,47 @@ def test_a_slow_backup_fails_if_another_process_has_deleted_its_snapshot(
     assert set(cluster.snapshots) == backups.names(store, "v") == links(store)
 
 
+def test_a_description_that_is_misread_once_keeps_its_chain(store: LocalDir) -> None:
+    cluster = WithSnapshots(store)
+    assert not any(cluster.round_at(hour) for hour in (1, 2, 3))
+    *older, newest = backups.find(store)
+    description = bytes(store.get(key := f"{newest.start}complete"))
+    store.put(key, [description[:-1]])
+    backups.remove(store, "v", older)
+    store.put(key, [description])
+    assert not backups.damaged_link(store, newest)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        '"number": "1"',
+        '"created_s": NaN',
+        '"created_s": 1e300',
+        '"parts": 1000000000000',
+        '"chain": [["../x", 1, [1]]]',
+        '"chain": [["20260101T000000Z_00000000", null, [1]]]',
+        pytest.param('"base": ' + "[" * 100_000, id="nested"),
+    ],
+)
+def test_a_forged_description_stops_no_backup(store: LocalDir, wrong: str) -> None:
+    cluster = WithSnapshots(store)
+    assert not any(cluster.round_at(hour) for hour in (1, 2))
+    first, second = backups.find(store)
+    key = f"{second.start}complete"
+    store.put(key, [bytes(store.get(key))[:-1] + f", {wrong}}}".encode()])
+    assert backups.find(store) == [first]
+    assert not cluster.round_at(3)
+
+
+def test_a_backup_that_is_removed_during_a_listing_is_left_out(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = (backups.save(store, "v", pieces(dump()), now_s) for now_s in (0.0, 1.0))
+    listed = list(store.list("_backups/"))
+    backups.remove(store, "v", [first])
+    monkeypatch.setattr(LocalDir, "list", lambda *_: iter(listed))
+    assert backups.find(store) == [second]
+
+
 def test_a_lower_count_frees_space_although_no_backup_can_be_made(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = WithSnapshots(store)
     assert not any(cluster.round_at(hour) for hour in (1, 2, 3))
@@ -326,11 +367,21 @@ def test_a_destroyed_volume_leaves_shared_data_in_place(store: LocalDir) -> None
     for prefix in ("v", "old"):
         ownership.write(store, prefix, ownership.Owner("c1", "bb"))
     sharing.declare(store, "other", "bb", 2)
-    sharing.declare(store, "old", sharing.BACKUPS, sharing.EVERY_SLICE)
+    sharing.declare(store, "v", sharing.BACKUPS, sharing.EVERY_SLICE)  # it was adopted, and has claimed its objects back
     names = ObjectNames("v", {1: Origin("old", True), 2: Origin("other", False)})
     assert purge_volume(store.url, names, "bb") == 7
     left = [object_key("old", 1, 0, 1), "old/shared/aa_1", object_key("other", 1, 0, 1), object_key("other", 2, 0, 1)]
     assert [info.key for info in store.list("")] == left
+
+
+def test_a_destroyed_volume_leaves_the_backups_of_the_one_that_it_adopted(store: LocalDir) -> None:
+    store.put(object_key("lost", 1, 0, 1), [b"x"])
+    backups.save(store, "lost", pieces(dump()), 0.0)
+    sharing.declare(store, "lost", sharing.BACKUPS, sharing.EVERY_SLICE)
+    before = list(store.list(""))
+    store.put(object_key("v", 1, 0, 1), [b"x"])
+    assert purge_volume(store.url, ObjectNames("v", {1: Origin("lost", True)}), "bb") == 1
+    assert list(store.list("")) == before
 
 
 def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:

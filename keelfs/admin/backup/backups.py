@@ -18,6 +18,7 @@ import random
 import re
 import secrets
 import zlib
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from keelfs.base.errors import ClientError
+from keelfs.objects.object_store import ObjectMissing
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header
@@ -43,10 +45,15 @@ DAILY_MAX: Final = 8
 CHAIN_MAX: Final = 200
 #: Before each increment, this many parts of its chain are read and verified.
 _SAMPLE: Final = 8
+#: Limits of a description. Every client that has the store's keys can write one.
+_DESCRIPTION_BYTES_MAX: Final = 4 << 20
+_PARTS_MAX: Final = 1 << 20
+_TIME_MAX_S: Final = 1 << 37
 _DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
-_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/([0-9]{{8}}T[0-9]{{6}}Z_[0-9a-f]{{8}})/({_COMPLETE}|r?[0-9]+)")
+_NAME: Final = "[0-9]{8}T[0-9]{6}Z_[0-9a-f]{8}"
+_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|r?[0-9]+)")
 
 
 class Link(NamedTuple):
@@ -145,12 +152,13 @@ def damaged_link(store: ObjectStore, backup: Backup) -> str:
 def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     """Every complete backup in the store, or those of one volume; oldest first. Raises ObjectStoreError."""
     found = []
-    for key in [info.key for info in store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")]:
-        match = _KEY.fullmatch(key)
-        if match is not None and match[3] == _COMPLETE:
-            one = _decoded(bytes(store.get(key)))
-            if one is not None and (one.prefix, one.name) == (match[1], match[2]):
-                found.append(one)
+    for info in list(store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")):
+        match = _KEY.fullmatch(info.key)
+        if match is not None and match[3] == _COMPLETE and info.size <= _DESCRIPTION_BYTES_MAX:
+            with suppress(ObjectMissing):  # another process has just removed it
+                one = _decoded(bytes(store.get(info.key)))
+                if one is not None and (one.prefix, one.name) == (match[1], match[2]):
+                    found.append(one)
     found.sort(key=lambda one: (one.number, one.created_s, one.name))
     last_s = {one.prefix: one.created_s for one in found}  # numbers compare only within a volume
     return sorted(found, key=lambda one: (last_s[one.prefix], one.prefix))
@@ -163,12 +171,22 @@ def names(store: ObjectStore, prefix: str) -> set[str]:
 
 
 def _decoded(raw: bytes) -> Backup | None:
+    """None for a description that is damaged, or from a newer release. Such a backup is neither used nor deleted."""
     try:
         found: dict[str, Any] = json.loads(raw)
         one = Backup(**found)
-        return replace(one, chain=tuple([Link(name, size, tuple(checksums)) for name, size, checksums in one.chain]))
-    except (ValueError, TypeError):
-        return None  # from a newer release, or damaged: neither use nor delete it
+        chain = tuple([Link(name, size, tuple(checksums)) for name, size, checksums in one.chain])
+        counts = one.index, one.files, one.directories, one.bytes, one.parts, one.size, one.number
+        is_sane = (
+            all(type(count) is int and 0 <= count < 1 << 64 for count in (*counts, *[link.size for link in chain]))
+            and all(re.fullmatch(_NAME, link.name) for link in chain)
+            and type(one.volume) is str
+            and 0 <= one.created_s < _TIME_MAX_S
+            and one.parts <= _PARTS_MAX
+        )
+    except (ValueError, TypeError, RecursionError):
+        return None
+    return replace(one, chain=chain) if is_sane else None
 
 
 def part_keys(prefix: str, of: Backup | Link) -> list[str]:
@@ -200,8 +218,10 @@ def remove(store: ObjectStore, prefix: str, old: list[Backup]) -> None:
     """Remove these backups of a volume, and the parts that no other backup needs. Raises ObjectStoreError."""
     store.delete([f"{one.start}{_COMPLETE}" for one in old])  # first: a new increment of one is then seen below, or fails
     infos = [(info, match) for info in store.list(f"{FOLDER}/{prefix}/") if (match := _KEY.fullmatch(info.key))]
-    needed = {match[2] for _, match in infos if match[3] == _COMPLETE}
-    needed |= {link.name for one in find(store, prefix) for link in one.chain}
+    complete, kept = {match[2] for _, match in infos if match[3] == _COMPLETE}, find(store, prefix)
+    needed = complete | {link.name for one in kept for link in one.chain}
+    unread = max(complete - {one.name for one in kept}, default="")  # its chain may have any earlier link
+    needed |= {match[2] for _, match in infos if match[2] < unread and match[3].startswith("r")}
     ended = {link.name for one in old for link in one.chain or [one]}
     abandoned_s = max([info.modified_s for info, _ in infos], default=0.0) - ABANDONED_S  # by the store's own clock
     unused = [(info, match[2]) for info, match in infos if match[2] not in needed]

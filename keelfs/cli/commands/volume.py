@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -327,11 +328,13 @@ def destroy_volume(
     from keelfs.objects.purge import purge_volume
 
     settings = VolumeSettings.parse(volume.settings_json)
-    removed = 0
+    objects, removed = settings.objects(name), 0
+    if volume.loading:  # it has adopted nothing yet, and the dump may be loaded again
+        objects = replace(objects, origins={number: one._replace(owned=False) for number, one in objects.origins.items()})
     if foreign:
         say(f"no objects were removed: {foreign}")
     else:
-        removed = purge_volume(settings.store_url, settings.objects(name), settings.uuid)
+        removed = purge_volume(settings.store_url, objects, settings.uuid)
     if as_json:
         emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
     else:
