@@ -179,6 +179,16 @@ async def test_clones_use_up_neither_the_limits_nor_the_slots_of_snapshots(monke
     assert not (await bench.clone(b"at the limit")).errno
 
 
+async def test_one_sweep_removes_the_snapshots_of_many_clones():
+    """Or else parallel clones outrun the sweeper: trash and trees wait behind them, and the slots run out."""
+    bench = await ready()
+    await asyncio.gather(*[bench.clone(b"%d" % n, ino=bench.files[0]) for n in range(3 * module.CLONES_MAX)])
+    await settle(lambda: not bench.head.total)
+    await bench.writes.call(ops.Sweep(bench.volume.id, 100, (), 1 << 62))
+    assert not list(bench.store.scan(keys.SNAPSHOT))
+    assert bench.is_sound()
+
+
 async def test_before_an_upgrade_is_finalized_a_clone_says_what_to_do():
     bench = await ready()
     bench.format = formats.OLDEST

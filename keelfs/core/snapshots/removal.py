@@ -31,29 +31,15 @@ def has_work(txn: ReadTxn, volume: int) -> bool:
 
 
 def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
-    """Go on with the oldest deleted snapshot, for as long as removing `limit` inodes takes.
+    """Go on with the oldest deleted snapshots, for as long as removing `limit` inodes takes.
 
     Result: count = keys dealt with, 0 if no snapshot is being removed. first = slices put into the delete queue."""
-    marker, value = next(txn.scan(keys.deleted_snapshots(volume)), (b"", b""))
-    if not marker:
-        return Result()
-    number, after = keys.number_at(marker, 5), value[len(codec.MARK) :]
-    removal = _Removal(txn, ctx, volume, number)
-    prefix = keys.changes(number)
-    page = [key for key, _ in islice(txn.scan(prefix, prefix + after), limit // _KEY_WORK + 1)]
-    done = 0
-    while done < len(page) and removal.work < limit:
-        txn.delete(page[done])
-        removal.pass_on(page[done][len(prefix) :])
-        done += 1
-    removal.store_charges()
-    # Changes may save further versions until their inode's turn has come. So the work ends with an empty scan from the start.
-    if page or after:
-        txn.put(marker, codec.MARK + (page[done - 1][len(prefix) :] if page else b""))
-    else:
-        txn.delete(marker)
-        txn.delete(keys.snapshot(volume, catalog.slot_of(number)))
-    return Result(first=removal.queued, count=max(done, 1))
+    count = queued = 0
+    while limit > 0 and (oldest := next(txn.scan(keys.deleted_snapshots(volume)), None)):  # each clone leaves one
+        removal = _Removal(txn, ctx, volume, keys.number_at(oldest[0], 5))
+        count += max(removal.go_on(oldest[1][len(codec.MARK) :], limit), 1)
+        queued, limit = queued + removal.queued, limit - removal.work - _KEY_WORK
+    return Result(first=queued, count=count)
 
 
 def would_drop(txn: ReadTxn, number: int, after: bytes, limit: int) -> tuple[Counter[extents.Held], bytes, int]:
@@ -95,7 +81,25 @@ class _Removal:
         self.work = 0
         self.queued = 0
 
-    def pass_on(self, key: bytes) -> None:
+    def go_on(self, after: bytes, limit: int) -> int:
+        """Deal with the keys after `after`, until `work` reaches the limit. Returns how many."""
+        txn, prefix, marker = self._txn, keys.changes(self._number), keys.deleted_snapshot(self._volume, self._number)
+        page = [key for key, _ in islice(txn.scan(prefix, prefix + after), limit // _KEY_WORK + 1)]
+        done = 0
+        while done < len(page) and self.work < limit:
+            txn.delete(page[done])
+            self._pass_on(page[done][len(prefix) :])
+            done += 1
+        self._store_charges()
+        # Changes may save further versions until their inode's turn. So the work ends with an empty scan from the start.
+        if page or after:
+            txn.put(marker, codec.MARK + (page[done - 1][len(prefix) :] if page else b""))
+        else:
+            txn.delete(marker)
+            txn.delete(keys.snapshot(self._volume, catalog.slot_of(self._number)))
+        return done
+
+    def _pass_on(self, key: bytes) -> None:
         """Deal with one key of the snapshot's list of changes. An inode may be listed without a version under this number."""
         txn, ino = self._txn, keys.number_at(key)
         found = history.find(txn, ino)
@@ -133,6 +137,6 @@ class _Removal:
         spans = tuple([one._replace(last=min(one.last, newest)) for one in old.spans if one.first <= newest])
         return History(old.volume, newest, codec.decode_inode(keys.number_at(key), read[1].value).next_cookie, spans)
 
-    def store_charges(self) -> None:
+    def _store_charges(self) -> None:
         for number, more in self._charges.items():
             catalog.charge(self._txn, self._volume, number, more)
