@@ -188,7 +188,7 @@ class Dashboard:
             return self._render(request, visit, "action", shown | {"error": error}, _status(error))
         finally:
             self._acting.remove(who)
-        self._answers.expire()
+            self._answers.expire()  # an action that failed may have done a part
         _log.info("action", action=name, visitor=who, address=visit.line.address)
         return self._render(request, visit, "action", shown)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import sys
 from collections.abc import Callable, Coroutine
@@ -32,7 +33,13 @@ class Directory:
 
     def __init__(self, client: AdminClient, volume: str, path: bytes, reads: int = sys.maxsize) -> None:
         self._client, self._volume, self._path, self._reads = client, volume, path, reads
-        found = client.snapshots("ReadSnapshots", volume, path)
+        try:
+            found = client.snapshots("ReadSnapshots", volume, path)
+        except ClientError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            why = f"there is no directory {volume}:/{os.fsdecode(path.strip(b'/'))}. If it was removed, use `keelfs snapshot list`"
+            raise ClientError(why, exit_code=error.exit_code) from error
         self.root, self.overdue = found.ino, found.overdue
 
     def run(self, work: Callable[[Snapshots], Coroutine[Any, Any, T]]) -> T:

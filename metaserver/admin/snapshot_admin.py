@@ -89,7 +89,7 @@ async def restore(resources: ServerResources, volume: str, path: bytes, name: by
     command = (sys.executable, "-P", "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
     async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
         if await process.wait():  # its few lines of output fit into the pipes
-            raise FsError(errno.EIO, await process.complaint())
+            raise FsError(errno.EIO, (await process.complaint()).removeprefix("keelfs: "))
         return await process.read(4096)
 
 

@@ -208,21 +208,25 @@ def test_actions_need_the_option_the_login_the_role_and_the_form_key(admin, clus
 
 
 def test_snapshots_are_created_compared_restored_and_deleted(cluster, on_admin_port):
-    async def mkdir(url, name):
+    async def mkdir(url, name, instead_of=b""):
         client = await connect(url)
         await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=name, mode=0o755)))
+        if instead_of:
+            await client.change(pb.Request(rmdir=pb.RmDir(parent=client.root, name=instead_of)))
         await client.close()
 
     visitor, where = on_admin_port().log_in(token_of(CERTS, "admin", actions=True)), f"?volume={VOLUME}&path=a%20b"
     form = {"key": visitor.form_key(), "name": "<v1>"}
+    assert f"no directory {VOLUME}:/a b" in visitor.get(f"/snapshots{where}").text
     asyncio.run(mkdir(cluster.url, b"a b"))
+    asyncio.run(mkdir(f"{cluster.url}/a b", b"earlier"))
     assert "is created" in visitor.post(f"/create-snapshot{where}", form).text
-    asyncio.run(mkdir(f"{cluster.url}/a b", b"later"))
+    asyncio.run(mkdir(f"{cluster.url}/a b", b"later", instead_of=b"earlier"))
     page = visitor.get(f"/snapshots{where}&old=%3Cv1%3E")
     assert "later/ added" in page.text
     assert "<v1>" not in page.body
     links = {name: html.unescape(link) for link, name in re.findall(r'href="(/(\w+)-snapshot[^"]*)"', page.body)}
-    assert "0 restored and 1 removed" in visitor.post(links["restore"], form).text
+    assert "1 restored and 1 removed" in visitor.post(links["restore"], form).text
     assert "is deleted" in visitor.post(links["delete"], form).text
     text = visitor.get(f"/snapshots{where}").text
     assert ("<v1>" in text, "before-restore-" in text) == (False, True)
