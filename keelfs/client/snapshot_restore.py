@@ -113,7 +113,8 @@ def _original(attr: Attr) -> int:
 
 
 def _not_a_directory(name: bytes) -> FsError:
-    return FsError(errno.ENOTDIR, f"{os.fsdecode(name)} is not a directory, and a restore follows no symbolic links")
+    advice = "name the directory, the snapshot, and then the files. A restore follows no symbolic links"
+    return FsError(errno.ENOTDIR, f"{os.fsdecode(name)} is not a directory; {advice}")
 
 
 class _Tree(NamedTuple):

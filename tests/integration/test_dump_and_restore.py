@@ -297,8 +297,8 @@ def test_a_load_and_a_restore_name_the_files_that_lack_data(home: Path) -> None:
         (cluster.mountpoint / "intact").write_bytes(os.urandom(1 << 20))
         sync_file_system(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
-        keelfs("volume", "backup", "run", cluster.url)
         keelfs("volume", "load", home / "dump", cluster.url_of("whole"))
+        assert "whole" not in keelfs("volume", "backup", "run", cluster.mountpoint).stderr  # a path names one volume
         for path in lost:
             path.unlink()
         for done in (

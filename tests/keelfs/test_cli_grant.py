@@ -58,6 +58,7 @@ def test_grants_from_the_command_line(tmp_path):
         assert answer("status", server, *olga)["server"]["refusals"] == {"olga": 1}
         keelfs("status", "--check", server, *olga)
         refused(12, "add --on-server", "volume", "backup", "run", server, *olga)
+        refused(10, "typo", "volume", "backup", "run", cluster.url_of("typo"))
         assert (
             answer("volume", "backup", "run", server, "--on-server", *olga)
             == answer("volume", "backup", "list", cluster.url)

@@ -59,11 +59,11 @@ class Done(NamedTuple):
 def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(), due_only: bool) -> Iterator[Done]:
     """Back up all volumes, or those in `names`; with `due_only` only those whose last backup is old enough. The result is saved
     with the volume, so that every node can report it."""
-    volumes = client.volumes()
+    volumes = [client.volume(name) for name in names] or client.volumes()
     if not due_only:
         _require_admin(client)
     for volume in volumes:
-        if volume.destroyed or volume.loading or (names and volume.name not in names):
+        if volume.destroyed or volume.loading:
             continue
         fields = json.loads(volume.settings_json)
         interval_s, last_s = fields.get("backup_interval_s", INTERVAL_DEFAULT_S), fields.get("backup_last_s", 0)

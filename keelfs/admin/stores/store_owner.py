@@ -108,7 +108,10 @@ def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection
     for volume in client.volumes():
         is_this = volume.loading and volume.name == name  # an earlier attempt of the same load
         if not is_this and not volume.destroyed and _uses(volume, prefixes) and has_data_in(store, volume, unknown=True):
-            raise ClientError(f"volume {volume.name!r} of this cluster uses these objects; omit --adopt")
+            raise ClientError(
+                f"volume {volume.name!r} of this cluster uses these objects; omit --adopt, "
+                "or destroy that volume first if it is a copy that you no longer need"
+            )
     for prefix in prefixes:
         found = ownership.read(store, prefix)
         if found is not None and found.cluster != cluster:

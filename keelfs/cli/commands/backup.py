@@ -19,7 +19,7 @@ from keelfs.base.terminal import byte_progress
 from keelfs.cli.commands.loaded_data import require_data
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
-from keelfs.config.target import volume_of
+from keelfs.config.target import is_path, located, require_mount, volume_of
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -50,7 +50,8 @@ def run(
     from keelfs.admin.backup.backup_rounds import LEADING, run_on_server
     from keelfs.admin.backup.backup_rounds import run as run_round
 
-    names = frozenset({VolumeUrl.parse(url).volume}) if url.startswith(SCHEME) and "/" in url[len(SCHEME) :] else frozenset()
+    is_volume = "/" in url[len(SCHEME) :] if url.startswith(SCHEME) else is_path(url)
+    names = frozenset({volume_of(url).volume} if is_volume else ())
     if due and on_server:
         raise ClientError("give either --due or --on-server", exit_code=ExitCode.USAGE)
     failed = 0
@@ -88,6 +89,8 @@ def list_backups(
     """List the backups of a volume, or all backups in an object store."""
     from keelfs.admin.backup.backup_rounds import stored
 
+    if "://" not in source:
+        require_mount(located(source), "name a keel:// URL, or a store such as file:///PATH", source)
     if source.startswith(SCHEME) or "://" not in source:
         name = volume_of(source).volume
         with asked(source, admin_at) as client:
@@ -105,6 +108,8 @@ def list_backups(
         for o in found
     ]
     emit_table("", ("volume", "backup", "created", "files", "data", "size"), rows)
+    if not found:
+        say(f"{source} has no backups; `keelfs volume show` names a volume's store")
 
 
 def restore(
