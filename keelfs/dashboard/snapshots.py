@@ -38,7 +38,7 @@ class Directory:
         except ClientError as error:
             if error.errno != errno.ENOENT:
                 raise
-            why = f"there is no directory {volume}:/{os.fsdecode(path.strip(b'/'))}. If it was removed, use `keelfs snapshot list`"
+            why = f"there is no directory {volume}:/{os.fsdecode(path.strip(b'/'))}; for a removed one, use `keelfs snapshot`"
             raise ClientError(why, exit_code=error.exit_code) from error
         self.root, self.overdue = found.ino, found.overdue
 
