@@ -115,6 +115,8 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
 
     with Cluster(second, store=store) as found:
         found.server.start()
+        keelfs("volume", "backup", "restore", store, found.url, "--adopt", "--backup", oldest)  # the wrong one
+        assert "backups and data stay" in keelfs("volume", "destroy", found.url, "--yes", "--force").stderr
         keelfs("volume", "backup", "restore", store, found.url, "--adopt")
         keep_house(found.url)
         keelfs("volume", "backup", "restore", store, found.url_of("oldest"), "--volume", VOLUME, "--backup", oldest)

@@ -325,7 +325,10 @@ def destroy_volume(
             confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
         foreign = _foreign(client, volume)
         reply = client.destroy_volume(name, force=force)
+    from keelfs.admin.backup.backup_rounds import stored
+    from keelfs.objects.object_store import store_errors
     from keelfs.objects.purge import purge_volume
+    from keelfs.objects.stores import open_store
 
     settings = VolumeSettings.parse(volume.settings_json)
     objects, removed = settings.objects(name), 0
@@ -335,6 +338,12 @@ def destroy_volume(
         say(f"no objects were removed: {foreign}")
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
+        with store_errors(), closing(open_store(settings.store_url)) as store:
+            if stored(store, volume)[0]:
+                say(
+                    f"the lost volume's backups and data stay in {settings.store_url}; to remove them, restore one with "
+                    "--adopt, run `keelfs volume backup delete URL --adopted`, and destroy that volume"
+                )
     if as_json:
         emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
     else:
