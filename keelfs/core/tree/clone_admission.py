@@ -19,7 +19,7 @@ from keelfs.core.model import Inode
 from keelfs.core.naming import MAKE
 from keelfs.core.space import quotas
 from keelfs.core.space.quotas import Headroom
-from keelfs.core.tree import directory
+from keelfs.core.tree import clone_walk, directory
 from keelfs.core.txn import ReadTxn
 
 
@@ -41,6 +41,7 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
     above = list(quotas.above(txn, parent.ino))
     if top.ino in [number for number, _ in above]:
         raise FsError(errno.EINVAL, "the clone would be inside its source")
+    clone_walk.require_readable(txn, top, op.cred)  # before the leader creates a snapshot for it
     cost = cost_of_copy(txn, top)
     for number, account in above:
         if not _fits(quotas.room(account, now_ns), cost):

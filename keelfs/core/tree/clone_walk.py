@@ -50,7 +50,7 @@ class _Level(NamedTuple):
 
 def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
     """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even if it does not enforce."""
-    _require_readable(txn, top, cred, (), b"")
+    require_readable(txn, top, cred)
     yield from _inode(txn, top, cred, ClonePiece(0))
     if not top.is_dir:
         return
@@ -66,7 +66,7 @@ def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
                 yield ClonePiece(number, level.number, name)
                 continue
             inode = load_known(txn, ino)
-            _require_readable(txn, inode, cred, trail, name)
+            require_readable(txn, inode, cred, trail, name)
             yield from _inode(txn, inode, cred, ClonePiece(used, level.number, name))
             used += 1
             if kind == _DIR:
@@ -97,7 +97,8 @@ def _weight(chunk: bytes) -> int:
     return _WORK_BYTES * extents.work(chunk)
 
 
-def _require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level], name: bytes) -> None:
+def require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level] = (), name: bytes = b"") -> None:
+    """EACCES or EPERM unless `cred` may copy the inode itself."""
     if cred.uid == 0:
         return
     if inode.mode >> 12 in _DEVICES:
