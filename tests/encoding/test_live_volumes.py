@@ -118,7 +118,9 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
 
 
 def unpacked(dump: bytes) -> bytes:
-    return dump + b"".join(frame.message for frame in dump_frames.frames(io.BytesIO(dump).read))
+    is_backup = dump.startswith(dump_frames.FrameWriter().start(dump_frames.OF_RECORDS))
+    frames = dump_frames.frames(io.BytesIO(dump).read, dump_frames.OF_RECORDS if is_backup else dump_frames.VERSION)
+    return dump + b"".join(frame.message for frame in frames)
 
 
 @pytest.fixture
