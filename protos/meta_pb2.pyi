@@ -1933,8 +1933,8 @@ Global___CommitSlices: _TypeAlias = CommitSlices  # noqa: Y015
 
 @_typing.final
 class CreateFiles(_message.Message):
-    """Finished files of a journal, all or none -> count. Each is as a Create (exclusive), a CommitSlices, then chown, chmod and utimens
-    by `cred`. The session does not hold it open. At most 256 files, and 1 MiB of inline data.
+    """Finished files of a journal, all or none -> attr of the last. Each is as a Create (exclusive), a CommitSlices, then chown, chmod
+    and utimens by `cred`. The session does not hold it open. At most 256 files, and 1 MiB of inline data.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1942,7 +1942,9 @@ class CreateFiles(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
+    KILL_PRIV_FIELD_NUMBER: _builtins.int
     spills: _builtins.bool
+    kill_priv: _builtins.bool
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewFile]: ...
     @_builtins.property
@@ -1953,10 +1955,11 @@ class CreateFiles(_message.Message):
         files: _abc.Iterable[Global___NewFile] | None = ...,
         cred: Global___Cred | None = ...,
         spills: _builtins.bool = ...,
+        kill_priv: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1986,11 +1989,11 @@ class NewFile(_message.Message):
     umask: _builtins.int
     """ino: leased, not 0"""
     at_ns: _builtins.int
-    """of the create: btime, and the parent's mtime and ctime. At most Request.at_ns"""
+    """of the create: btime, and the parent's mtime and ctime"""
     atime_ns: _builtins.int
     mtime_ns: _builtins.int
     ctime_ns: _builtins.int
-    """the final ones. ctime: from at_ns to Request.at_ns"""
+    """the final ones. at_ns and ctime_ns count as Request.at_ns does"""
     uid: _builtins.int
     gid: _builtins.int
     chmod: _builtins.int

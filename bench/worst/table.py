@@ -20,6 +20,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.inode import acl
 from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
+from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.ops.repair import digest
 from keelfs.core.ops.snapshot import DIRECTORY_MAX
 from keelfs.core.snapshots.catalog import slot_of
@@ -141,6 +142,25 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
     yield
     for fields in makers:
         w.largest("commit_slices", fields, wire.SLICES_MAX)
+
+
+def _create_files(w: Inputs) -> Iterator[None]:
+    def batch(parent: int, shapes: int) -> Callable[[int], Fields]:
+        def fields(count: int) -> Fields:
+            numbers = enumerate(zip(w.numbers(ops.LEASE_INODES, count), w.numbers(ops.LEASE_SLICES, count), strict=True))
+            same = {"parent": parent, "chmod": 0o640}
+            files = [
+                {**same, "name": w.name(), "ino": ino, "uid": at % shapes, "data": {"slice": one, "size": 2, "len": 1}}
+                for at, (ino, one) in numbers
+            ]
+            return {"files": files, "cred": CRED}
+
+        return fields
+
+    makers = [batch(parent, shapes) for parent in (w.top, w.inheriting) for shapes in (1, FILES_MAX)]
+    yield
+    for fields in makers:
+        w.largest("create_files", fields, FILES_MAX)
 
 
 def _setattr(w: Inputs) -> Iterator[None]:
@@ -408,6 +428,7 @@ WORST: Final[dict[str, Row]] = {
     "list_removed": _once("list_removed"),
     **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
     "acquire_lease": _acquire_lease,
+    "create_files": _create_files,
     **_rows("commit_slices Recharge", _commit_slices),
     "setattr": _setattr,
     "fallocate": _fallocate,

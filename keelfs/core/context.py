@@ -10,7 +10,7 @@ Rules
 from __future__ import annotations
 
 import errno
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.core.codec import decode_inode, decode_volume
 from keelfs.core.errors import CorruptState, FsError
@@ -19,6 +19,9 @@ from keelfs.core.keys import volume as volume_key
 from keelfs.core.model import Inode, Volume
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.txn import ReadTxn
+
+#: How old a change may be that a client made under a lease.
+LATE_NS: Final = 86_400 * 1_000_000_000
 
 
 class Context(NamedTuple):
@@ -36,6 +39,11 @@ class Context(NamedTuple):
     accounting: UsageAccounting
     entry_ns: int
     wall_ns: int
+
+
+def journal_time(at_ns: int, wall_ns: int) -> int:
+    """The time of a change from a journal: what the client's programs have seen, unless it is too old or in the future."""
+    return at_ns if at_ns and 0 <= wall_ns - at_ns <= LATE_NS else wall_ns
 
 
 def gone(ino: int) -> FsError:

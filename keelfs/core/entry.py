@@ -185,6 +185,39 @@ class CommitSlices:
     dated: bool = False  # a program has set `mtime_ns`, so it may be in the future
 
 
+class NewFile(NamedTuple):
+    """`uid`, `gid`, `chmod`: None leaves what the create gave it. `at_ns`: of the create. `data`: the whole contents."""
+
+    parent: Ino
+    mode: int
+    umask: int
+    uid: int | None
+    gid: int | None
+    chmod: int | None
+    name: bytes
+    ino: Ino  # from a range leased to the session
+    at_ns: int
+    atime_ns: int
+    mtime_ns: int
+    ctime_ns: int
+    data: NewSlice | None
+
+    @property
+    def shape(self) -> tuple[int | None, ...]:
+        """What decides its permissions and owners."""
+        return self[:6]
+
+
+@_value
+class CreateFiles:
+    """Create finished files. `spills` and `kill_priv` are as in CommitSlices."""
+
+    files: tuple[NewFile, ...]
+    cred: Cred
+    spills: bool = False
+    kill_priv: bool = False
+
+
 @_value
 class SetXattr:
     ino: Ino
@@ -682,6 +715,7 @@ Op = (
     | Rename
     | SetAttr
     | CommitSlices
+    | CreateFiles
     | SetXattr
     | RemoveXattr
     | LeaseIds
@@ -780,6 +814,7 @@ class Result(NamedTuple):
     granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
     mirrored  for a mirrored record: the results of its items
     damaged   the operation was refused because of damage, which may be on this node only; not stored either
+    files, parents   create_files: all new files, and their directories after the operation; not stored
     again     the operation was applied before, and this is its stored result
     """
 
@@ -798,3 +833,5 @@ class Result(NamedTuple):
     survivors: Survivors = ()
     damaged: bool = False
     again: bool = False
+    files: tuple[Inode, ...] = ()
+    parents: tuple[Inode, ...] = ()

@@ -15,6 +15,7 @@ from keelfs.core.entry import SetAttrValid
 from keelfs.core.inode import acl
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
+from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
@@ -58,6 +59,7 @@ FIELDS: Final[dict[str, Fields]] = {
     "rename": Fields(parents=("parent", "parent2"), names=("name", "name2")),
     "copy_range": Fields(inodes=("ino", "ino2")),
     "repack": Fields(),  # has a list of inodes
+    "create_files": Fields(),  # has a list of new names
 }
 #: Changes of inodes that only the service can make.
 REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
@@ -79,11 +81,15 @@ def inodes(kind: str, message: Any) -> list[int]:
 
 def parents(kind: str, message: Any) -> list[int]:
     """The directories whose entries a request uses."""
+    if kind == "create_files":
+        return list(dict.fromkeys([file.parent for file in message.files[:FILES_MAX]]))  # a longer one is refused
     return [getattr(message, field) for field in FIELDS[kind].parents]
 
 
 def names(kind: str, message: Any) -> list[tuple[int, bytes]]:
     """The names that a request uses, new ones included, each with its directory."""
+    if kind == "create_files":
+        return [(file.parent, file.name) for file in message.files[:FILES_MAX]]
     return [
         (parent, getattr(message, name, b"")) for parent, name in zip(parents(kind, message), ("name", "name2"), strict=False)
     ]
@@ -101,6 +107,8 @@ def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
 
 def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
     """All of `parents`, `inodes` and `entries` by number, and the directories among the entries. One pass, for speed."""
+    if kind == "create_files":
+        return parents(kind, message), []
     inode_fields, parent_fields, name_fields = FIELDS[kind]
     named = [getattr(message, field) for field in parent_fields + inode_fields]
     subdirectories: list[int] = []
@@ -140,8 +148,16 @@ def find(txn: ReadTxn, ino: int) -> Inode | None:
     return None if value is None else codec.decode_inode(ino, value)
 
 
+def count(kind: str, message: Any) -> int:
+    """As how many changes a request counts in a window."""
+    return len(message.files) if kind == "create_files" else 1
+
+
 def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     """The most bytes that a change adds to any one account. Not for clones, nor for directories that move to other limits."""
+    if kind == "create_files":
+        inherited = {parent.ino: parent.attribute_bytes for parent in find_all(txn, parents(kind, message))}
+        return sum([CHANGE_BYTES + file.data.len + inherited.get(file.parent, 0) for file in message.files[:FILES_MAX]])
     cost = CHANGE_BYTES
     for parent in find_all(txn, parents(kind, message)):
         cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice

@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.core import codec, entry, keys, quarantine, volumes
 from keelfs.core.access import grant_table
 from keelfs.core.cluster import claims, forks, formats, mirror, succession
-from keelfs.core.context import Context
+from keelfs.core.context import Context, journal_time
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
 from keelfs.core.ops import (
@@ -40,6 +40,7 @@ from keelfs.core.ops import (
     compact_chunk,
     copy_range,
     create,
+    create_files,
     create_volume,
     destroy_volume,
     drop_clone,
@@ -103,6 +104,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.Rename: Operation(rename.apply, volumes.of_parent),
     entry.SetAttr: Operation(setattr.apply),
     entry.CommitSlices: Operation(commit_slices.apply, needs_space=True),
+    entry.CreateFiles: Operation(create_files.apply, needs_space=True, since=formats.BATCHES),
     entry.SetXattr: Operation(xattr.set_xattr, needs_space=True),
     entry.RemoveXattr: Operation(xattr.remove_xattr, volumes.of_ino),
     entry.LeaseIds: Operation(lease_ids.apply),
@@ -151,9 +153,6 @@ OPS: Final[dict[type, Operation]] = {
     entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True),
     entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
 }
-
-#: How old a change may be that a client made under a lease. An older one, or one from the future, gets the entry's time.
-LATE_NS: Final = 86_400 * 1_000_000_000
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
 
@@ -354,9 +353,7 @@ def _apply_item(
         return codec.decode_result(kept)._replace(again=True)
     if refusal is not None:
         return refusal
-    # What the client's programs have seen stays true.
-    at_ns = item.at_ns if item.at_ns and 0 <= now_ns - item.at_ns <= LATE_NS else now_ns
-    ctx = Context(version, at_ns, session, volume, seq, accounting, entry_ns, now_ns)
+    ctx = Context(version, journal_time(item.at_ns, now_ns), session, volume, seq, accounting, entry_ns, now_ns)
     result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
     if session and item.at_ns and not result.errno:
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled)))

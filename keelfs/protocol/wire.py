@@ -24,13 +24,13 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
-from keelfs.core.ops import repack
+from keelfs.core.ops import create_files, repack
 from keelfs.protos import meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
 from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from keelfs.core.model import Inode
     from keelfs.core.reads import Slices
@@ -46,6 +46,8 @@ OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
 NAME_BYTES_MAX: Final = 4096  # beyond the file system's own limit, so that the core gives the right errno
 PATH_BYTES_MAX: Final = 4096
 SLICES_MAX: Final = 1024
+#: A CreateFiles: its inline data, and the other fields of its files.
+BATCH_BYTES_MAX: Final = SPILL_MAX + (256 << 10)
 FINISHED_MAX: Final = 1024
 READS_MAX: Final = 1024
 PLACES_MAX: Final = 4096
@@ -129,8 +131,18 @@ def _check_rename(m: meta_pb2.Rename) -> None:
 def _check_commit(m: meta_pb2.CommitSlices) -> None:
     if len(m.slices) > SLICES_MAX:
         raise FsError(errno.E2BIG, f"{len(m.slices)} slices in one commit; the limit is {SLICES_MAX}")
-    limit, extra, total = (SPILL_MAX, SPILL_EXTRA_BYTES, 0) if m.spills else (INLINE_MAX, 0, 0)
-    for piece in m.slices:
+    _check_inline(m.slices, SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
+
+
+def _check_files(m: meta_pb2.CreateFiles) -> None:
+    if len(m.files) > create_files.FILES_MAX or m.ByteSize() > BATCH_BYTES_MAX:
+        raise FsError(errno.E2BIG, f"a batch has at most {create_files.FILES_MAX} files and {BATCH_BYTES_MAX} bytes")
+    _check_inline([file.data for file in m.files], BATCH_BYTES_MAX, spills=m.spills)
+
+
+def _check_inline(pieces: Iterable[meta_pb2.NewSlice], limit: int, *, spills: bool) -> None:
+    extra, total = SPILL_EXTRA_BYTES if spills else 0, 0
+    for piece in pieces:
         size = len(piece.data)
         if size and piece.len + extra < size:  # quotas count only the used bytes
             raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")
@@ -252,8 +264,25 @@ def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
     return ops.SetAttr(Ino(m.ino), m.valid, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, decode_cred(m.cred))
 
 
+def _slice(s: meta_pb2.NewSlice) -> ops.NewSlice:
+    return ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests)
+
+
+def _file(m: meta_pb2.NewFile) -> ops.NewFile:
+    has = m.HasField
+    uid, gid, chmod = m.uid if has("uid") else None, m.gid if has("gid") else None, m.chmod if has("chmod") else None
+    data = _slice(m.data) if has("data") else None
+    return ops.NewFile._make(
+        (m.parent, m.mode, m.umask, uid, gid, chmod, m.name, m.ino, m.at_ns, m.atime_ns, m.mtime_ns, m.ctime_ns, data)
+    )
+
+
+def _create_files(m: meta_pb2.CreateFiles) -> ops.Op:
+    return ops.CreateFiles(tuple(map(_file, m.files)), decode_cred(m.cred), m.spills, m.kill_priv)
+
+
 def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
-    slices = tuple([ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests) for s in m.slices])
+    slices = tuple(map(_slice, m.slices))
     return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills, m.extends, m.dated)
 
 
@@ -348,6 +377,7 @@ CHANGES: Final = {  # by the name of the request's field
     "rename": Change(_rename, _check_rename),
     "setattr": Change(_setattr),
     "commit_slices": Change(_commit_slices, _check_commit),
+    "create_files": Change(_create_files, _check_files),
     "setxattr": Change(_setxattr, _check_setxattr),
     "removexattr": Change(_removexattr, _check_xattr_name),
     "lease_ids": Change(_lease_ids, _check_lease),

@@ -262,6 +262,15 @@ def _commit_slices(guard: Guard, m: pb.CommitSlices) -> None:
         m.extends = True  # the core trusts that a write comes through a descriptor from before the flag
 
 
+def _create_files(guard: Guard, m: pb.CreateFiles) -> None:
+    limit = guard.subtree.work + REACH
+    for parent in footprint.parents("create_files", m):
+        if guard.subtree.work > limit:
+            raise FsError(errno.E2BIG, "the files are in too many directories; send fewer at a time")
+        if not guard.subtree.may_enter(parent):
+            guard.require(parent, EXEC)
+
+
 def _only_read_write(guard: Guard, _: object) -> None:
     """Programs fall back to write(2) after this error."""
     if guard.grant.mode is Mode.APPEND_ONLY:
@@ -374,6 +383,7 @@ RULES: Final[dict[str, RequestRule]] = {
     **dict.fromkeys(("setxattr", "removexattr", "set_flags"), RequestRule(_W, {"ino": ()})),
     **dict.fromkeys(("create_snapshot", "schedule_snapshots"), RequestRule(_W, {"ino": ()}, _create_snapshot)),
     **dict.fromkeys(("delete_snapshot", "hold_snapshot"), RequestRule(_W, more=_change_snapshot)),
+    "create_files": RequestRule(_W, more=_create_files),  # it sets times
     "repack": RequestRule(_W, more=_repack),
     **dict.fromkeys(("claim_deletes", "finish_deletes"), RequestRule(_W)),
 }

@@ -2,19 +2,21 @@
 
 Operations are interpreted by their fields, not by their kinds: `parent` and `name` are a name in a directory, `ino` is an
 inode, the suffix 2 marks the other side, `cred` says who. So new operations in meta.proto or raft.proto are described as well.
-Other fields go into the details, except file contents and secrets.
+Other fields go into the details, except file contents and secrets. A batch of files appears as the single changes that it
+stands for.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
 from keelfs.core import reads
-from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE
+from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import Scope
@@ -53,6 +55,14 @@ class Wanted(NamedTuple):
     scope: Scope | None = None
 
 
+class _Part(NamedTuple):
+    """One change: the operation's name and message, and the number in its result."""
+
+    kind: str
+    op: Any
+    number: int
+
+
 class Describer:
     """Describes records for one reader."""
 
@@ -71,20 +81,23 @@ class Describer:
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
         same = frozenset(record.unchanged)
+        positions = itertools.count()
         for at, (kind, op) in enumerate(operations):
             errno = record.errnos[at] if at < len(record.errnos) else 0
-            unchanged = at in same and _is_about_inode(op)
-            if self._wanted.done and (errno or unchanged or kind in _HOUSEKEEPING):
-                continue
-            change = await self._change(record, at, entry, kind, op)
-            if change is not None:
-                change.errno, change.unchanged = errno, unchanged
-                yield change
+            number = record.numbers[at] if at < len(record.numbers) else 0
+            is_batch = kind == "create_files"
+            unchanged = at in same and (is_batch or _is_about_inode(op))
+            is_shown = not (self._wanted.done and (errno or unchanged or kind in _HOUSEKEEPING))
+            for part in _parts(op) if is_batch and not (errno or unchanged) else [_Part(kind, op, number)]:
+                position = next(positions)
+                if is_shown and (change := await self._change(record, at, entry, part)) is not None:
+                    change.item, change.errno, change.unchanged = position, errno, unchanged
+                    yield change
 
     async def _change(
-        self, record: changelog_pb2.Record, at: int, entry: raft_pb2.LogEntry, kind: str, op: Any
+        self, record: changelog_pb2.Record, at: int, entry: raft_pb2.LogEntry, part: _Part
     ) -> changelog_pb2.Change | None:
-        number = record.numbers[at] if at < len(record.numbers) else 0
+        kind, op, number = part
         item = entry.items[at]
         session = item.session or getattr(op, "session", 0)
         who = self._history.who(session)
@@ -100,7 +113,6 @@ class Describer:
             return None
         change = changelog_pb2.Change(
             index=record.index,
-            item=at,
             time_ns=entry.wall_ns or record.now_ns,
             op=kind,
             volume=self._volume(volume),
@@ -183,6 +195,26 @@ def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:
     request = meta_pb2.Request.FromString(item.client)
     inner = request.WhichOneof("op") or "unknown"
     return inner, getattr(request, inner, request)
+
+
+def _parts(batch: meta_pb2.CreateFiles) -> Iterator[_Part]:
+    """Each file has a `setattr` only if the batch shows that a program has set something."""
+    for file in batch.files:
+        ino, cred = file.ino, batch.cred
+        create = meta_pb2.Create(
+            parent=file.parent, name=file.name, mode=file.mode, umask=file.umask, exclusive=True, cred=cred
+        )
+        yield _Part("create", create, ino)
+        if file.HasField("data"):
+            yield _Part("commit_slices", meta_pb2.CommitSlices(ino=ino, slices=[file.data], mtime_ns=file.mtime_ns), ino)
+        change = meta_pb2.SetAttr(ino=ino, mode=file.chmod, uid=file.uid, gid=file.gid, cred=cred)
+        change.valid = SetAttrValid.MODE * file.HasField("chmod")
+        change.valid |= SetAttrValid.UID * file.HasField("uid") | SetAttrValid.GID * file.HasField("gid")
+        if not file.at_ns <= min(file.atime_ns, file.mtime_ns) <= max(file.atime_ns, file.mtime_ns) <= file.ctime_ns:
+            change.valid |= SetAttrValid.ATIME | SetAttrValid.MTIME
+            change.atime_ns, change.mtime_ns = file.atime_ns, file.mtime_ns
+        if change.valid:
+            yield _Part("setattr", change, ino)
 
 
 def _inode_of(op: Any) -> int:

@@ -31,7 +31,7 @@ _CURSORS_MAX: Final = 10_000
 _REMOVING: Final = (ops.Unlink, ops.RmDir, ops.Rename, ops.RemoveTree)
 _GROWING: Final = (
     *(ops.Create, ops.MkDir, ops.MkNod, ops.SymLink, ops.TmpFile, ops.Clone),
-    *(ops.CommitSlices, ops.Fallocate, ops.CopyRange, ops.SetXattr),
+    *(ops.CreateFiles, ops.CommitSlices, ops.Fallocate, ops.CopyRange, ops.SetXattr),
 )
 
 

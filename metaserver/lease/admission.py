@@ -50,6 +50,7 @@ class _Charge(NamedTuple):
     scope: Scope = ()
     cost_bytes: int = 0
     rescopes: bool = False
+    changes: int = 1
 
 
 _FREE: Final = _Charge()
@@ -145,8 +146,10 @@ class Admission:
     def _awaits_headroom(self, stream: Stream, kind: str, message: Any, then: Callable[[], None]) -> bool:
         """Recall the leaseholders that a change displaces, if there are any. Nobody takes their place meanwhile."""
         table, volume = self._table, stream.volume
-        scope, cost_bytes, rescopes = self._charge(volume, kind, message)
-        displaced = table.leaseholders_in(volume, _tops(stream)) if rescopes else table.headroom.displaced(scope, cost_bytes)
+        scope, cost_bytes, rescopes, changes = self._charge(volume, kind, message)
+        displaced = (
+            table.leaseholders_in(volume, _tops(stream)) if rescopes else table.headroom.displaced(scope, cost_bytes, changes)
+        )
         if not displaced and kind == "rename" and message.parent != message.parent2:
             displaced = self._left_behind(volume, message)
         if not displaced:
@@ -190,7 +193,9 @@ class Admission:
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.headroom.scope, volume)
         parents = footprint.parents(kind, message)
-        if parents:
+        if kind == "create_files":
+            scopes = [scope_of(parents)]
+        elif parents:
             scopes = [scope_of((ino,)) for ino in dict.fromkeys(parents)]
         else:
             named = self._inodes(kind, message)[::-1]  # the target of a copy first
@@ -200,7 +205,7 @@ class Admission:
             return _FREE
         moves_directory = kind == "rename" and any(one.type == DIRECTORY for one in footprint.entries(txn, kind, message))
         cost_bytes = BYTES_MAX if kind == "clone" else footprint.cost_bytes(txn, kind, message)
-        return _Charge(scope, cost_bytes, moves_directory and scopes[0] != scopes[-1])
+        return _Charge(scope, cost_bytes, moves_directory and scopes[0] != scopes[-1], footprint.count(kind, message))
 
     # --- changes from a journal ---
 
@@ -291,7 +296,7 @@ class Admission:
         for ino in change.moving:
             adjust(self._moving, ino, by)
         if change.charge is not _FREE:
-            self._table.headroom.count_change(change.charge.scope, change.charge.cost_bytes, by)
+            self._table.headroom.count_change(change.charge.scope, change.charge.cost_bytes, by, change.charge.changes)
             self._table.bar(change.volume, by * change.charge.rescopes)
 
 

@@ -49,10 +49,12 @@ class Conflicts:
 
     def applied(self, session: int, result: Result) -> None:
         """Note a late change."""
-        for inode in filter(None, (result.inode, result.other, result.parent, result.parent2)):
+        for inode in filter(None, (result.inode, result.other, result.parent, result.parent2, *result.parents)):
             is_written = inode is result.inode and inode.data_version == inode.version
             written = inode.data_version if is_written else self._written(session, inode.ino)
             self._young[inode.ino] = _Last(session, inode.version, inode.ctime_ns, written)
+        for file in result.files:
+            self._young[file.ino] = _Last(session, file.version, file.ctime_ns, file.data_version)
         if len(self._young) >= REMEMBERED:
             self._old, self._young = self._young, {}
 

@@ -35,6 +35,7 @@ STEP_BYTES: Final = 1 << 40
 
 _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
     "commit_slices": lambda m: sum([piece.len for piece in m.slices]),
+    "create_files": lambda m: sum([file.data.len for file in m.files]),
     "compact_chunk": lambda m: sum(m.len) if m.fills else 0,
     "setxattr": lambda m: len(m.value),
     "fallocate": lambda m: 0 if m.mode & ~(KEEP_SIZE | ZERO_RANGE) or m.length > FILE_SIZE_MAX else m.length,
@@ -76,10 +77,12 @@ class GrowthLimits:
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
         size = _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0
         try:
-            if is_limited and size and not subtree.is_whole:
+            if is_limited and size and not subtree.is_whole and kind != "create_files":
                 self._require_quota(subtree, kind, message, size)
             if is_limited and request.at_ns:
-                self._take_window(session.id, subtree, request.seq, size + footprint.CHANGE_BYTES)
+                self._take_window(
+                    session.id, subtree, request.seq, size + footprint.count(kind, message) * footprint.CHANGE_BYTES
+                )
             if size > STEP_BYTES:
                 self._take_step(session, request.seq, size)
         except CorruptState:

@@ -67,20 +67,20 @@ class Headroom:
             if not self._accounts[session]:
                 del self._accounts[session]
 
-    def count_change(self, scope: Scope, cost_bytes: int, by: int) -> None:
-        """A change without a lease begins (1) or ends (-1)."""
+    def count_change(self, scope: Scope, cost_bytes: int, by: int, changes: int = 1) -> None:
+        """A change without a lease begins (1) or ends (-1). `changes`: see footprint.count."""
         for account in scope:
             adjust(self._bytes, account, by * cost_bytes)
-            adjust(self._changes, account, by)
+            adjust(self._changes, account, by * changes)
 
     def admits_lease(self, scope: Scope) -> bool:
         """Whether there is headroom for another leaseholder, with one window to spare: otherwise its first change would end the
         lease."""
         return all(self._fits(account, 2 * WINDOW_BYTES, 2 * WINDOW_CHANGES) for account in scope)
 
-    def displaced(self, scope: Iterable[bytes], cost_bytes: int) -> set[int]:
+    def displaced(self, scope: Iterable[bytes], cost_bytes: int, changes: int = 1) -> set[int]:
         """The sessions that must return their leases to free headroom for a change of this cost."""
-        tight = [account for account in scope if account in self._leaseholders and not self._fits(account, cost_bytes, 1)]
+        tight = [account for account in scope if account in self._leaseholders and not self._fits(account, cost_bytes, changes)]
         return {session for account in tight for session in self._leaseholders[account]}
 
     def displaced_by(self, leaseholder: int) -> set[int]:

@@ -69,6 +69,8 @@ class Walks:
                 self._resize(_RESIZED[kind](op))
             elif kind is ops.Rename:
                 self._rename(op)
+            elif kind is ops.CreateFiles:
+                self._enter_all({file.parent for file in op.files})
             elif kind is ops.GrowClone:
                 self._grow(op)
             else:
@@ -97,6 +99,12 @@ class Walks:
             self.linked[op.ino] = self.linked.get(op.ino, 0) + 1
         elif type(op) is ops.Unlink:
             self._lose(op.parent, op.name)
+
+    def _enter_all(self, parents: set[int]) -> None:
+        limit = len(self._depths) + ancestors.REACH  # a batch with more is refused
+        for parent in parents:
+            if len(self._depths) <= limit:
+                self.seconds += max(self._depth(parent) - _LEVELS_FREE, 0) * _LEVEL_S
 
     def _rename(self, op: ops.Rename) -> None:
         depth = max(self._depth(op.parent), self._depth(op.parent2))

@@ -15,6 +15,7 @@ UNIT_BYTES: Final = 8192
 
 EXTRA: Final[dict[type, Callable[[Any], int]]] = {
     ops.CommitSlices: lambda op: len(op.slices) // 2,
+    ops.CreateFiles: lambda op: len(op.files),
     ops.NoteReads: lambda op: len(op.inodes) // 4,
     ops.FinishDeletes: lambda op: len(op.slices) // 4,
     ops.CompactChunk: lambda op: 32 + len(op.ranges) // 8,

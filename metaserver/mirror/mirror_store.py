@@ -81,8 +81,10 @@ class Copying:
             if result.errno or result.again:
                 continue
             if isinstance(op, ops.CommitSlices) and result.inode is not None:
-                if (inode := footprint.find(self._txn, op.ino)) is None or wanted.has(inode):
-                    self._committed(op, result.inode.volume)
+                self._committed(wanted, op.ino, op.slices, result.inode.volume)
+            elif isinstance(op, ops.CreateFiles) and result.inode is not None:
+                for file in op.files:
+                    self._committed(wanted, file.ino, [file.data] if file.data else [], result.inode.volume)
             elif isinstance(op, ops.CompactChunk):
                 self._rewritten(wanted, [op.ino], op.slice, sum([length for _, length in op.ranges]))
             elif isinstance(op, ops.Repack):
@@ -94,9 +96,11 @@ class Copying:
                 for ino in _brought(wanted, op, result):
                     self._bring(wanted, ino)
 
-    def _committed(self, op: ops.CommitSlices, volume: int) -> None:
+    def _committed(self, wanted: Chosen, ino: int, slices: Sequence[ops.NewSlice], volume: int) -> None:
         """Record the slices of a commit. A file that joins a pack may be the first one of it whose data is copied."""
-        for one in {one.slice: one for one in op.slices if one.slice and not one.data}.values():
+        if (inode := footprint.find(self._txn, ino)) is not None and not wanted.has(inode):
+            return
+        for one in {one.slice: one for one in slices if one.slice and not one.data}.values():
             arrival = Arrival(one.slice, one.size, volume)
             if not one.joins or arrival not in islice(reversed(self._arrivals), _RECENT):
                 self._add(arrival)

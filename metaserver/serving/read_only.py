@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import footprint
-from keelfs.core.entry import Clone, CopyRange, Link, Op, Rename, Result, RmDir, SetLock, Unlink
+from keelfs.core.entry import Clone, CopyRange, Create, CreateFiles, Link, Op, Rename, Result, RmDir, SetLock, Unlink
 from keelfs.core.errors import FsError
 from keelfs.core.lock.locks import F_UNLCK, F_WRLCK
 from keelfs.core.snapshots.namespace import INO_BITS, NAME, WithSnapshots, is_list, list_of
@@ -18,6 +18,8 @@ def refusal() -> FsError:
 
 def may_concern(op: Op) -> bool:
     """A quick test, which nearly every change fails."""
+    if type(op) is CreateFiles:
+        return any(file.parent >> INO_BITS or file.name == NAME for file in op.files)
     numbers = getattr(op, "ino", 0) | getattr(op, "parent", 0) | getattr(op, "ino2", 0) | getattr(op, "parent2", 0)
     return bool(numbers >> INO_BITS) or NAME in (getattr(op, "name", b""), getattr(op, "name2", b""))
 
@@ -28,6 +30,9 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
     def is_read_only(ino: int) -> bool:
         return txn.is_read_only(ino) and any(one.volume == volume for one in footprint.find_all(txn, [ino]))
 
+    if isinstance(op, CreateFiles):
+        for file in op.files:
+            answer(txn, volume, Create(file.parent, file.name, file.mode, file.umask, True, op.cred))
     if any(is_read_only(getattr(op, field, 0)) for field in ("parent", "parent2", "ino2")):
         raise refusal()
     for parent, name in ((getattr(op, "parent" + side, 0), getattr(op, "name" + side, b"")) for side in ("", "2")):

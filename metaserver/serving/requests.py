@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final, Protocol, TypeVarTuple
 
 from keelfs.core import machine
-from keelfs.core.entry import Clone, CommitSlices, CompactChunk, Item, LeaseIds, MkDir, Op, Repack, Result, SetLock
+from keelfs.core.entry import Clone, CommitSlices, CompactChunk, CreateFiles, Item, LeaseIds, MkDir, Op, Repack, Result, SetLock
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.metaserver.access.guard import Forbidden
@@ -48,7 +48,7 @@ Ts = TypeVarTuple("Ts")
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
-_ADD_SLICES: Final = frozenset((CommitSlices, CompactChunk, Repack))
+_ADD_SLICES: Final = frozenset((CommitSlices, CreateFiles, CompactChunk, Repack))
 #: Memory of a decoded message that waits, beyond its bytes on the wire.
 WAITING_BYTES: Final = 1024
 

@@ -25,7 +25,7 @@ from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import formats, mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -466,6 +466,7 @@ class SessionStreams:
         attached.resumed = resumed
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
+        attached.creates_files = stream.leases and formats.of_state(self._txn) >= formats.BATCHES
         attached.lease_s = int(session.lease_s)
         stream.lease_ends_s = self._resources.clock() + session.lease_s
         attached.protocol = wire.PROTOCOL

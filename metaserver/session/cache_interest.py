@@ -268,6 +268,8 @@ class CacheInterest:
         if result.other is not None and result.other.nlink:
             self.saw(author, result.other)
         self.saw(author, parent)
+        for one in result.parents:
+            self.watch(author, one.ino)
 
     def _trash_changed(self, arrivals: Arrivals) -> None:
         """Send all streams, including the author's, the changed entries that the operation did not name."""
@@ -384,6 +386,13 @@ def _made(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
         interest.tell_entry(others, result.parent, op.name)
 
 
+def _made_files(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
+    assert isinstance(op, ops.CreateFiles)
+    parents = {one.ino: one for one in result.parents}
+    for file in op.files:
+        interest.tell_entry(others, parents[file.parent], file.name)
+
+
 def _linked(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
     assert isinstance(op, ops.Link)
     assert result.inode is not None
@@ -435,6 +444,7 @@ INVALIDATIONS: Final[dict[type[Op], _Touch]] = {
     ops.MkNod: _made,
     ops.SymLink: _made,
     ops.Clone: _made,
+    ops.CreateFiles: _made_files,
     ops.Link: _linked,
     ops.Unlink: _removed,
     ops.RmDir: _removed,

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import formats
+from keelfs.core.context import LATE_NS
 from keelfs.core.entry import ROOT, Entry, Item
 from keelfs.core.errors import CorruptState, FsError
 
@@ -213,12 +214,12 @@ def test_time_does_not_run_back_when_a_leader_with_a_slower_clock_takes_over() -
 
 @pytest.mark.parametrize(
     ("ago_ns", "kept"),
-    [(5, True), (machine.LATE_NS, True), (machine.LATE_NS + 1, False), (-1, False), (1 << 62, False), (0, True)],
+    [(5, True), (LATE_NS, True), (LATE_NS + 1, False), (-1, False), (1 << 62, False), (0, True)],
 )
 def test_a_change_under_a_lease_keeps_its_time_unless_that_is_in_the_future_or_too_old(ago_ns: int, kept: bool) -> None:
     """The trash sorts what is removed by that time, so that nonsense would be damage."""
     world = World()
-    now_ns = machine.last_time(world.txn) + 2 * machine.LATE_NS
+    now_ns = machine.last_time(world.txn) + 2 * LATE_NS
     item = Item(world.session, 1, 0, e.MkDir(world.root, b"a", 0o755, 0, ROOT), now_ns - ago_ns)
     [made] = machine.apply(world.txn, Entry(100, now_ns, (item,)))
     assert made.inode is not None

@@ -179,7 +179,7 @@ SERVICE_OPS = st.one_of(
 def test_every_operation_has_all_its_rows():
     """Those that docs/ARCHITECTURE.md names under "Adding an operation"."""
     sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_heard"}
-    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "compact_chunk", "repack"}
+    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_files", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.SERVICE_OPS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
     of_service = {row.kind for row in log_format.SERVICE_OPS.values()}

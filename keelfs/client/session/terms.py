@@ -29,7 +29,7 @@ REWRITING: Final = frozenset(
     (
         *("unlink", "rmdir", "rename", "setxattr", "removexattr", "set_flags"),
         *("repack", "claim_deletes", "finish_deletes", "create_snapshot", "delete_snapshot", "hold_snapshot"),
-        "schedule_snapshots",
+        *("schedule_snapshots", "create_files"),
     )
 )
 #: Requests that need at least an append-only grant.

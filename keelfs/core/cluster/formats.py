@@ -19,6 +19,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: Of a state that was never raised, and of a release that does not say which formats it supports.
 OLDEST: Final = codec.FORMAT_VERSION
 SNAPSHOTS: Final = 8
+BATCHES: Final = 8
 NEWEST: Final = SNAPSHOTS
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"

@@ -39,8 +39,12 @@ class ChunkRun(NamedTuple):
 def share(txn: WriteTxn, gained: Iterable[Held]) -> None:
     """Add a record as an owner of these slices, which already have one."""
     for one in gained:
-        key = keys.slice_refs(one.slice)
-        txn.put(key, codec.encode_counter(further_owners(txn, one.slice) + 1))
+        add_owners(txn, one.slice, 1)
+
+
+def add_owners(txn: WriteTxn, slice_id: int, count: int) -> None:
+    """Add `count` records as owners of a slice that already has one."""
+    txn.put(keys.slice_refs(slice_id), codec.encode_counter(further_owners(txn, slice_id) + count))
 
 
 def regain(txn: WriteTxn, gained: Iterable[Held], inline: Mapping[int, bytes]) -> None:

@@ -74,8 +74,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     contents.require_regular(inode)
     if inode.flags:
         require_mutable(inode)
-    new, joined = _require_slices(op.slices)
-    _require_inline_limits(txn, op, inode.volume, ctx.accounting.settings(inode.volume))
+    new, joined = require_slices(op.slices)
+    require_inline_limits(txn, op.slices, inode.volume, ctx.accounting.settings(inode.volume), op.spills)
     try:
         pages = slice_leases.prepare(txn, ctx.session, new) if new else {}
     except FsError:
@@ -123,7 +123,7 @@ def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[Ne
     return tuple(rest)
 
 
-def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool]:
+def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool]:
     """The use of each slice, and whether any is a join. EINVAL for invalid slices, EFBIG beyond the largest file size."""
     seen: dict[int, NewSlice] = {}
     uses: dict[int, Use] = {}
@@ -152,14 +152,14 @@ def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool
     return uses.values(), joined
 
 
-def _require_inline_limits(txn: ReadTxn, op: CommitSlices, volume: int, settings: Settings) -> None:
+def require_inline_limits(txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: Settings, spills: bool) -> None:
     """EINVAL for inline slices that are too large or too far into the file."""
     each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
-    if op.spills:
+    if spills:
         if not each and not encoding.accepts_spills(txn, volume):
             raise FsError(errno.EINVAL, "the volume keeps no data in the metadata: its inline_bytes is 0")
         each = left = reach = SPILL_MAX
-    for new in op.slices:
+    for new in slices:
         if not new.data:
             continue
         left -= len(new.data)

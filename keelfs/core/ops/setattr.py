@@ -102,6 +102,13 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
     return Result(0, "", changed, count=int(unfinished))
 
 
+def preview(txn: ReadTxn, ctx: Context, inode: Inode, op: SetAttr) -> Inode:
+    """A new file after a chown or chmod. This checks the caller's rights. Flags, quotas and the ACL are left to the caller."""
+    if op.cred.enforce:
+        _require_owner_rights(txn, inode, op, op.valid)
+    return _changed(ctx, inode, op, op.valid, None)
+
+
 def _require_flags(inode: Inode, valid: int) -> None:
     """Check the inode's flags. For an append-only inode, both times may be set to now, and the set-id bits may be cleared (a
     chown that changes no owner)."""

@@ -182,7 +182,11 @@ class UsageAccounting:
                 owners[who] = owners.get(who, Cost()).plus(cost)
         self._require_volume(volume, total.bytes, total.files + total.dirs + names)
         for (prefix, number), cost in owners.items():
-            self._require(self._owner(volume, prefix, number), cost, prefix, number)
+            self.require_owner(volume, prefix, number, cost)
+
+    def require_owner(self, volume: int, prefix: bytes, number: int, more: Cost) -> None:
+        """Check for room in the account of a user or group."""
+        self._require(self._owner(volume, prefix, number), more, prefix, number)
 
     def require_change(self, old: Inode, new: Inode) -> None:
         """Check for room for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""

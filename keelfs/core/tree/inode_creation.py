@@ -153,10 +153,8 @@ def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
     ino = inode.ino
     if lease is None:
         txn.put(keys.NEXT_INO, codec.encode_counter(ino + 1))
-    elif lease:
-        txn.put(keys.lease(ctx.session), lease)
     else:
-        txn.delete(keys.lease(ctx.session))
+        keep_leased(txn, ctx.session, lease)
     for value in lists:
         acl_store.use(txn, inode.volume, value)
     directory.store(txn, inode)
@@ -183,6 +181,14 @@ def take_leased(txn: ReadTxn, session: int, number: int) -> bytes:
             ranges[at : at + 1] = [one for one in ((first, number - 1), (number + 1, last)) if one[0] <= one[1]]
             return codec.encode_ranges(ranges[-RANGES_MAX:]) if ranges else b""
     raise FsError(errno.EINVAL, f"inode number {number} is not leased to the session, or was used")
+
+
+def keep_leased(txn: WriteTxn, session: int, left: bytes) -> None:
+    """Store what `take_leased` has left."""
+    if left:
+        txn.put(keys.lease(session), left)
+    else:
+        txn.delete(keys.lease(session))
 
 
 def is_leased(txn: ReadTxn, session: int, number: int) -> bool:
