@@ -50,6 +50,7 @@ from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.terms import Terms
+from keelfs.client.snapshot_calls import SnapshotCalls
 from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.client.statistics import endpoint
 from keelfs.client.statistics.meter import RequestMeter
@@ -188,7 +189,9 @@ async def _serve_parts(
     worker = config.worker
     meta = await _connect(config, options)
     keep_session(meta, config.access, stack)
+    is_read_only = config.mounts or options.read_only  # the terms cannot change a mount that another process has made
     config = config.under(meta.terms)
+    skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
     options = config.mount_options()
     if config.mounts:
         await _require_outside(config, meta.settings)
@@ -215,6 +218,8 @@ async def _serve_parts(
         worker.records.writes.encrypt_with(keyring.data_keys.values())
         await worker.recover(data, files, config.buffer_bytes // 2)
     operations: Operations = files if config.squash.who == "none" else SquashedCalls(files, config.squash)
+    if skips_opens:
+        operations = SnapshotCalls(files, meta)
     await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)
     # Not later: once it is mounted, a look at the mountpoint would wait for this process.
     watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None else None
@@ -231,6 +236,17 @@ async def _serve_parts(
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
     return files
+
+
+def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
+    """Whether SnapshotCalls serves the mount. Raises ClientError."""
+    needs_opens = config.driver != "kernel" or config.passthrough_bytes or config.squash.who != "none"
+    # Under a grant with users, only the server can check an open.
+    wanted = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
+    skips = wanted if config.worker is None else config.worker.skips_opens(attachment.snapshot, wanted=wanted)
+    if skips and needs_opens:
+        raise ClientError("cannot add passthrough or squashing to a running mount of a snapshot. Unmount, and mount again")
+    return skips
 
 
 async def _start_statistics(
@@ -339,6 +355,8 @@ async def _kernel_driver(
 ) -> AsyncIterator[Driver]:
     wanted = WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
     chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid).for_buffer(config.buffer_bytes)
+    if isinstance(operations, SnapshotCalls):
+        chosen = chosen.without_opens()
     if config.worker is not None:
         async with config.worker.driver(config.mountpoint, options, chosen, operations, meter) as recording:
             yield recording

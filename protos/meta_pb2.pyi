@@ -261,6 +261,7 @@ class Attached(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
     CACHED_OPENS_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
@@ -284,6 +285,8 @@ class Attached(_message.Message):
     resumed: _builtins.bool
     cached_opens: _builtins.bool
     """the client may open files for reading first, and send Open afterwards"""
+    snapshot: _builtins.int
+    """the number of the snapshot that `root` is in; 0 if there is none, or it was deleted"""
     protocol: _builtins.int
     volume_id: _builtins.int
     creates_files: _builtins.bool
@@ -318,6 +321,7 @@ class Attached(_message.Message):
         ttl_ms: _builtins.int = ...,
         resumed: _builtins.bool = ...,
         cached_opens: _builtins.bool = ...,
+        snapshot: _builtins.int = ...,
         protocol: _builtins.int = ...,
         volume_id: _builtins.int = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
@@ -333,7 +337,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,7 +110,8 @@ class KernelDriver:
         self._fd = fd
         self._options = options or DriverOptions()
         self._unmount = unmount
-        self._port = Port(operations, fd, suid=self._options.suid, totals=None if meter is None else meter.totals)
+        totals = None if meter is None else meter.totals
+        self._port = Port(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
         self._meter = meter
         self._lanes: dict[int, Lane] = {}  # by opcode, for requests that are answered at once
         self._totals = self._port.totals

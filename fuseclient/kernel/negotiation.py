@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.codec import Init
+from keelfs.fuseclient.kernel.nodes import NodeTable, UncountedNodes
 from keelfs.fuseclient.kernel.protocol import InitFlag
 
 MAX_WRITE_BYTES: Final = 1 << 20
@@ -55,6 +56,13 @@ class DriverOptions(NamedTuple):
     stop_grace_s: float = 10.0
     suid: bool = False  # set-id bits take effect on this mount
     wanted: int = int(WANTED)
+    nodes: type[NodeTable] = NodeTable
+
+    def without_opens(self) -> DriverOptions:
+        """For keelfs/client/snapshot_calls.py. Locks and O_TRUNC need OPEN, so the kernel handles them. Listings always bring
+        attributes, which saves a LOOKUP for each file however late it is read."""
+        needing_opens = int(InitFlag.POSIX_LOCKS | InitFlag.FLOCK_LOCKS | InitFlag.ATOMIC_O_TRUNC)
+        return self._replace(wanted=self.wanted & ~needing_opens, adaptive_readdirplus=False, nodes=UncountedNodes)
 
     def for_buffer(self, buffer_bytes: int) -> DriverOptions:
         """A larger buffer holds more requests. The protocol has 16 bits for their number."""

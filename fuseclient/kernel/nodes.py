@@ -54,3 +54,21 @@ class NodeTable:
         gone = list(self._counts)
         self._counts.clear()
         return gone
+
+
+class UncountedNodes(NodeTable):
+    """For a mount that keeps nothing for the kernel's inodes. It needs no memory, and assumes that the kernel has them all."""
+
+    __slots__ = ()
+
+    def __contains__(self, ino: int) -> bool:
+        return True
+
+    def add(self, ino: int) -> None:
+        pass
+
+    def add_all(self, inodes: Iterable[int]) -> None:
+        pass
+
+    def forget(self, forgotten: Iterable[tuple[int, int]]) -> list[int]:
+        return [ino for ino, _ in forgotten]

@@ -50,11 +50,19 @@ class Port:
 
     __slots__ = ("nodes", "notifier", "operations", "pages", "programs", "replies", "root", "suid", "totals")
 
-    def __init__(self, operations: Operations, fd: int, *, suid: bool = False, totals: Totals | None = None) -> None:
+    def __init__(
+        self,
+        operations: Operations,
+        fd: int,
+        *,
+        suid: bool = False,
+        totals: Totals | None = None,
+        nodes: type[NodeTable] = NodeTable,
+    ) -> None:
         """`suid`: set-id bits take effect on this mount."""
         self.operations = operations
         self.root = operations.root
-        self.nodes = NodeTable(operations.root)
+        self.nodes = nodes(operations.root)
         self.notifier = KernelNotifier(fd, knows=self.nodes.__contains__, nodeid=self.nodeid)
         self.pages = self.notifier.pages
         self.suid = suid

@@ -26,6 +26,8 @@ from keelfs.fuseclient.takeover.status import replace_file
 
 CONNECTION_FILE: Final = "connection.json"
 REQUEST_FILE: Final = "request"
+#: Follows a mount's source, before the snapshot's number. So earlier releases, which need opens, refuse to continue the mount.
+WITHOUT_OPENS: Final = " without opens, snapshot "
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 
@@ -44,6 +46,11 @@ class Saved:
     @property
     def agreed(self) -> Negotiated:
         return Negotiated(self.minor, self.flags, self.max_write)
+
+    @property
+    def snapshot_source(self) -> str:
+        """The volume and directory of a mount without opens. Empty for other mounts."""
+        return self.source.rpartition(WITHOUT_OPENS)[0]
 
 
 def load_saved(directory: Path) -> Saved | None:

@@ -31,7 +31,7 @@ from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.takeover.client import WorkerSession
-from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, FuseConnection, Saved
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
 from keelfs.fuseclient.takeover.recovery import recover
@@ -103,7 +103,7 @@ class Worker:
             raise ClientError(f"cannot use the state directory {directory}: {error.strerror}") from error
         self._saved = None if self._connection is None else self._connection.saved
         self.continues = self._has_served = self._saved is not None
-        if self._saved is not None and self._saved.source != self._source:
+        if self._saved is not None and self._source not in (self._saved.source, self._saved.snapshot_source):
             raise ClientError(
                 f"{directory} belongs to a mount of {self._saved.source}, not of {self._source}", exit_code=ExitCode.USAGE
             )
@@ -117,6 +117,17 @@ class Worker:
     def has_acl(self, wanted: bool) -> bool:
         """Whether the kernel enforces ACLs."""
         return wanted if self._saved is None else self._saved.agreed.has(InitFlag.POSIX_ACL)
+
+    def skips_opens(self, snapshot: int, *, wanted: bool) -> bool:
+        """Whether the kernel sends no opens; the first worker decides. `snapshot`: the number of the one that the root is in
+        now, or 0. Raises ClientError if the kernel has cached another one."""
+        without_opens = f"{self._source}{WITHOUT_OPENS}{snapshot}"
+        if self._saved is None:
+            self._source = without_opens if wanted else self._source
+            return wanted
+        if self._saved.source not in (self._source, without_opens):
+            raise ClientError(f"cannot continue the mount of {self._source}: its snapshot has been deleted. Unmount it")
+        return self._saved.source == without_opens
 
     @contextlib.contextmanager
     def keeping_session(self) -> Iterator[None]:

@@ -432,7 +432,10 @@ class SessionStreams:
         wants_cache = attach.acknowledges and not attach.relayed
         stream.is_uncached = wants_cache and throttle.uncached_until_s > self._clock()
         stream.acknowledges = wants_cache and not stream.is_uncached
-        stream.leases = attach.leases and wants_cache and forwarded is None
+        txn = self._attachments.txn
+        if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
+            stream.snapshot = view.snapshot.number
+        stream.leases = attach.leases and wants_cache and forwarded is None and not stream.snapshot
         # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
         return stream
@@ -456,7 +459,7 @@ class SessionStreams:
         attached.certificate_expires_s = session.certificate.expires_s if session.certificate is not None else 0
         attached.session = session.id
         attached.secret = session.secret
-        attached.root = session.root
+        attached.root, attached.snapshot = session.root, stream.snapshot
         with contextlib.suppress(FsError):  # destroyed meanwhile
             volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)

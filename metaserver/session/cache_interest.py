@@ -16,6 +16,8 @@ A stream that sees only a subtree hears nothing about the rest (invariant A2). I
 there ends the watch, with one invalidation without names. With too many watches, such a stream ends, and its client starts
 over.
 
+A stream whose root is in a snapshot has one watch for all of it, because only its deletion changes it.
+
 While a volume has a single stream, watches are recorded but no invalidations are sent.
 """
 
@@ -104,6 +106,8 @@ class CacheInterest:
         self._counts[slot] = 0
         self._volumes[stream.volume] = self._volumes.get(stream.volume, 0) | bit
         self._sessions[stream.session] = stream
+        if stream.snapshot:
+            self.watch(stream, _whole_snapshot(stream.volume, catalog.slot_of(stream.snapshot)))
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended."""
@@ -142,6 +146,8 @@ class CacheInterest:
 
     def watch(self, stream: Stream, ino: int) -> None:
         """Record that the stream may have cached this inode and, for a directory, its entries."""
+        if stream.snapshot and ino >> INO_BITS == catalog.slot_of(stream.snapshot):
+            return
         bits = self._watches.get(ino, 0)
         bit, slot = stream.bit, stream.slot
         if bits & bit or not bit or self._everything.get(stream.volume, 0) & bit:

@@ -96,6 +96,7 @@ class Stream(Outbox):
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
+        self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)

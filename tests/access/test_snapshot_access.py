@@ -144,6 +144,7 @@ async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, a
     ann = await site.client("ann").peer(subdir=b"home/data@v1/inner")
     assert (ann.root, await stat(ann, inside)) == (inside, 0)
     assert "read-only" in ann.attached.grant_json
+    assert (ann.attached.snapshot, successor.attached.snapshot) == (number, 0)
     await ann.close()
     ann = await site.client("ann").peer(subdir=b"home/data@v1/inner", session=ann.attached.session, secret=ann.attached.secret)
     assert (ann.root, await delete(admin, number)) == (inside, errno.EBUSY)

@@ -17,6 +17,7 @@ from instant_log import Bench
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.errors import FsError
+from keelfs.core.snapshots.namespace import number_in
 from keelfs.core.tree import directory as entries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -314,3 +315,12 @@ def test_a_frame_says_a_thing_once():
     stream.cut()
     stream.notify_inode(5, True)
     assert len(stream.frame.notifications) == 1
+
+
+def test_a_stream_in_a_snapshot_has_one_watch():
+    interest, stream = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles(print)), bare_stream(volume=1)
+    stream.snapshot = slot = 7
+    interest.join(stream)
+    for ino in range(2, 50):
+        interest.watch(stream, number_in(slot, ino))
+    assert interest.count(stream) == 1

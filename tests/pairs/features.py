@@ -425,6 +425,22 @@ def snapshots(place: Place) -> Check:
     return check
 
 
+def mounted_snapshot(place: Place) -> Check:
+    """Each check mounts a snapshot of what the other feature has done. That mount gets no opens."""
+    cluster, numbers = place.stage.cluster, itertools.count()
+
+    def check(place: Place) -> None:
+        name = f"data-set-{place.number}-{next(numbers)}"
+        place.stage.volume.create_snapshot(place.name, name)
+        top = cluster.mount(name, url=f"{cluster.url}/{Path(place.stage.directory, place.name)}@{name}")
+        assert seen(top) == seen(place.there / ".snapshots" / name)
+        assert (top / "file").read_bytes() == place.contents
+        cluster.unmount(name)
+        place.stage.volume.delete_snapshot(place.name, name)
+
+    return check
+
+
 def shared_range(place: Place) -> Check:
     """copy_file_range: the two are separate from then on."""
     with place.file.open("rb") as source, (place.here / "shared").open("wb") as target:
@@ -660,6 +676,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     store_limits,
     snapshots,
     parts,
+    mounted_snapshot,
 )
 
 #: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.

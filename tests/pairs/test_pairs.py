@@ -40,6 +40,7 @@ from tests.pairs.features import (
     Check,
     Feature,
     access_list_through_pyfuse3,
+    mounted_snapshot,
     parts,
     s3_gateway,
     seen,
@@ -50,7 +51,7 @@ from tests.pairs.features import (
 from tests.pairs.place import Place, Stage
 from tests.waiting import wait_for
 
-_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, parts})
+_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, parts, mounted_snapshot})
 
 
 def pairs() -> Iterator[ParameterSet]:
@@ -100,7 +101,7 @@ def use_all(stage: Stage) -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
     for feature in FEATURES:
-        if feature is parts:  # its processes have ended, and have left only plain files
+        if feature in (parts, mounted_snapshot):  # their processes have ended, and have left only plain files
             continue
         place = stage.place(f"in-use-{feature.__name__}")
         stage.held.enter_context(place.held)

@@ -27,6 +27,8 @@ class Attachment:
     cached_opens: bool = False
     #: Whether the client has lost the right to cache. No change of another mount waits for it then.
     uncached: bool = False
+    #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
+    snapshot: int = 0
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
@@ -43,4 +45,5 @@ class Attachment:
             limited=attached.limited,
             cached_opens=attached.cached_opens,
             uncached=attached.uncached,
+            snapshot=attached.snapshot,
         )

@@ -219,6 +219,8 @@ class Connector:
         if not is_same or new.root != old.root:
             what = "directory" if is_same else "volume"
             raise ClientError(f"{self._url} is now another {what} than the mounted one. Unmount it, and mount it again.")
+        if old.snapshot and new.snapshot != old.snapshot:
+            raise ClientError(f"The snapshot that was mounted from {self._url} has been deleted. Unmount it.")
         if self._denials >= DENIALS:
             self._sender.error = None
             self._events.reset.emit(EXPIRED)  # only now can open files be opened again

@@ -1,0 +1,170 @@
+"""Serves a mount whose root is in a snapshot, so that a cached file costs no request (docs/guides/snapshots.md).
+
+Nothing in a snapshot changes. So the kernel keeps all answers without a limit, and the mount keeps its own caches when it loses
+its connection. OPEN, OPENDIR and FLUSH get ENOSYS: the kernel then stops sending them, and keeps pages and listings. Reads come
+without a handle, and no close follows. The service holds no file open, because it refuses to delete a mounted snapshot.
+
+The caches go only when the mount loses its access, or its grant changes. A snapshot can be deleted while the session is
+dormant, or at a mirror's source. The next attach then ends the access for good (session/connector.py), so the caches never mix
+with those of a later snapshot that has the same inode numbers.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple, NoReturn, TypeVar
+
+from keelfs.base.buffers import Buffer
+from keelfs.base.errors import FsError
+from keelfs.client.attr import Attr, size_of
+from keelfs.client.data.data_api import FileData
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import Caller, DirItem, KernelCache, OperationsWrapper
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.core.snapshots.namespace import split
+from keelfs.protos import meta_pb2 as pb
+
+T = TypeVar("T")
+
+FOREVER_S: Final = 10 * 365 * 86400.0
+FILES_MAX: Final = 1024  # of each size
+LISTINGS_MAX: Final = 32
+_SMALL_BYTES: Final = 1 << 20
+_SYSTEM: Final = Caller(0, 0, 0)
+
+
+class _RecentFiles:
+    """The files that were read last, with their maps and read-ahead. Closing one does not disturb reads under way."""
+
+    def __init__(self, cache: MetadataCache) -> None:
+        self.files: OrderedDict[int, FileData] = OrderedDict()  # oldest first
+        self._cache = cache
+
+    def get(self, ino: int) -> FileData | None:
+        data = self.files.get(ino)
+        if data is not None:
+            self.files.move_to_end(ino)
+        return data
+
+    def open(self, attr: Attr) -> FileData:
+        data = self.files[attr.ino] = self._cache.data.file(attr)
+        known = self._cache.opens.get(attr.ino)
+        if known is not None and known.first is not None:
+            data.prime(known.first)
+        self.close_oldest(keep=FILES_MAX)
+        return data
+
+    def close_oldest(self, *, keep: int) -> None:
+        while len(self.files) > keep:
+            ino, data = self.files.popitem(last=False)
+            self._cache.opens.put(ino, data.version, data.first_map)
+            data.close()
+
+
+class _Listing(NamedTuple):
+    """A directory handle between two requests. Its reader continues at one of `cookies`."""
+
+    ino: int
+    fh: int
+    cookies: range
+
+
+class SnapshotCalls(OperationsWrapper):
+    """The operations of a file system whose root is in a snapshot. The kernel must have mounted it read-only, check the
+    permissions, and keep the locks."""
+
+    def __init__(self, files: FileSystem, meta: MetaClient) -> None:
+        super().__init__(files)
+        self.entry_ttl_s = self.attr_ttl_s = self.negative_ttl_s = FOREVER_S
+        self._files = files
+        self._meta = meta
+        self._scope = meta.terms.scope
+        self._kernel: KernelCache | None = None
+        # Two tables, so that many small files do not end the read-ahead of large ones.
+        self._small, self._large = _RecentFiles(files.cache), _RecentFiles(files.cache)
+        self._listings: list[_Listing] = []  # oldest first
+        files.cache.always_asks = False
+        meta.events.reset.unsubscribe(files.reset)
+        meta.events.reset.subscribe(self._reset)
+        meta.events.notification.subscribe(self._notified)
+
+    def attach_kernel(self, cache: KernelCache) -> None:
+        """The file system does not get it, and so invalidates nothing, not even after a takeover."""
+        self._kernel = cache
+
+    def _unneeded(self, *_: object) -> NoReturn:
+        raise FsError(errno.ENOSYS)
+
+    open = opendir = flush = _unneeded
+
+    # files
+
+    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        return self._with_file(ino, lambda data: data.read(offset, size))
+
+    def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
+        return self._with_file(ino, lambda data: data.seek(offset, whence))
+
+    def _with_file(self, ino: int, use: Callable[[FileData], T | Awaitable[T]]) -> T | Awaitable[T]:
+        data = self._large.get(ino) or self._small.get(ino)
+        if data is not None:
+            return use(data)
+        attr = self._files.attributes.getattr(ino, None)
+        return use(self._open(attr)) if isinstance(attr, Attr) else self._use_later(attr, use)
+
+    async def _use_later(self, attr: Awaitable[Attr], use: Callable[[FileData], T | Awaitable[T]]) -> T:
+        found = use(self._open(await attr))
+        return await found if isinstance(found, Awaitable) else found
+
+    def _open(self, attr: Attr) -> FileData:
+        return (self._small if size_of(attr) <= _SMALL_BYTES else self._large).open(attr)
+
+    # directories
+
+    async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
+        """Each reader needs a handle of its own, for its window on a directory that is too large for the cache."""
+        listings = self._files.listings
+        fh = self._handle_at(ino, cookie)
+        items: Sequence[DirItem] = ()
+        try:
+            found = listings.readdir(ino, fh, cookie, plus=plus)
+            items = await found if isinstance(found, Awaitable) else found
+            return items
+        finally:
+            if items:
+                self._listings.append(_Listing(ino, fh, range(cookie, items[-1].cookie + 1)))
+            else:
+                listings.releasedir(ino, fh)
+            if len(self._listings) > LISTINGS_MAX:
+                oldest = self._listings.pop(0)
+                listings.releasedir(oldest.ino, oldest.fh)
+
+    def _handle_at(self, ino: int, cookie: int) -> int:
+        for one in self._listings:
+            if one.ino == ino and cookie in one.cookies:
+                self._listings.remove(one)
+                return one.fh
+        return self._files.listings.opendir(ino, _SYSTEM).fh
+
+    # the end of the access
+
+    def _notified(self, notification: pb.Notification) -> None:
+        deleted = notification.inval_inode
+        if deleted.whole_snapshot and split(deleted.ino)[0] == split(self.root)[0]:
+            self._meta.connector.reconnect("the mounted snapshot was deleted")
+
+    def _reset(self, reason: str) -> None:
+        if self._meta.sender.error is None and self._meta.terms.scope == self._scope:
+            return
+        self._scope = self._meta.terms.scope
+        inodes = {self.root, *self._files.cache.dirs.inodes(), *self._small.files, *self._large.files}
+        for recent in (self._small, self._large):
+            recent.close_oldest(keep=0)
+        self._files.cache.forget_all()
+        if self._kernel is not None:
+            self._kernel.look_up_again()
+            for ino in inodes:  # older kernels keep the names, but need a directory's attributes to pass through it
+                self._kernel.invalidate_inode(ino, data=True)
