@@ -29,6 +29,8 @@ WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
 #: No lease covers a file with more names, or a directory that is deeper. Their changes take the service too long for a recall.
 LEASED_NAMES_MAX: Final = 32
 LEASED_DEPTH_MAX: Final = 128
+#: An owner is a uid, or GROUP + a gid.
+GROUP: Final = 1 << 32
 #: As `Request.seen`: the change conflicts with any contents.
 NOTHING_SEEN: Final = 1
 #: Changes that replace attribute values.
@@ -63,6 +65,8 @@ FIELDS: Final[dict[str, Fields]] = {
 }
 #: Changes of inodes that only the service can make.
 REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
+#: Requests that make an inode.
+CREATING: Final = frozenset(("create", "mkdir", "mknod", "symlink", "tmpfile"))
 #: Changes that name an inode and leave it as it is.
 NEUTRAL: Final = frozenset(("set_lock", "tmpfile"))
 
@@ -172,11 +176,43 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
         cost += sum(message.len)
     elif kind == "setxattr":
         cost += len(message.value)
+    elif kind == "setattr" and named:
+        cost += given_bytes(named[0], message)
     elif kind == "fallocate":
         cost += message.length
     elif kind == "copy_range" and named:
         cost += min(message.length, named[0].size)
     return cost * max([1, *(one.nlink for one in named if not one.is_dir)])  # a file counts in each directory with its name
+
+
+def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
+    """The users and groups that a change may charge, as far as its inodes exist. Not for clones, whiteouts and the trash."""
+    if kind in CREATING:
+        return _creators(find(txn, message.parent), message.cred)
+    if kind == "create_files":
+        files = message.files[:FILES_MAX]
+        given = [file.uid for file in files if file.HasField("uid")] + [GROUP + one.gid for one in files if one.HasField("gid")]
+        return given + [owner for parent in parents(kind, message) for owner in _creators(find(txn, parent), message.cred)]
+    changed = [message.ino2] if kind == "copy_range" else inodes(kind, message)
+    return owners_of(find_all(txn, changed)) + (new_owners(message) if kind == "setattr" else [])
+
+
+def _creators(parent: Inode | None, cred: Any) -> list[int]:
+    return [cred.uid, GROUP + (parent.gid if parent is not None and parent.mode & stat.S_ISGID else cred.gid)]
+
+
+def owners_of(found: list[Inode]) -> list[int]:
+    return [owner for inode in found for owner in (inode.uid, GROUP + inode.gid)]
+
+
+def new_owners(setattr: Any) -> list[int]:
+    """The user and the group that a SetAttr names."""
+    return [owner for bit, owner in ((_UID, setattr.uid), (_GID, GROUP + setattr.gid)) if setattr.valid & bit]
+
+
+def given_bytes(inode: Inode, setattr: Any) -> int:
+    """The bytes that a SetAttr takes to another user or group."""
+    return 0 if {inode.uid, GROUP + inode.gid}.issuperset(new_owners(setattr)) else bytes_of(inode)
 
 
 def find_all(txn: ReadTxn, numbers: list[int]) -> list[Inode]:

@@ -34,11 +34,12 @@ class Leasing:
     ) -> None:
         self._txn = resources.store
         self._leases = leases
-        self._reservations = tables.reservations
         self._writes = writes
         self._stores = stores
         self._owns_data = owns_data
-        self.admission: Final = Admission(self._txn, leases, tables.reservations.unlimited)
+        self.admission: Final = Admission(
+            self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited
+        )
         self.lessor: Final = Lessor(
             self._txn,
             leases,
@@ -88,7 +89,7 @@ class Leasing:
             return False
         if self.admission.growth.is_vast(volume) or self._stores.why_barred(volume, session):
             return False
-        return self._writes.space_short is None and volume in self._reservations.owners_unlimited
+        return self._writes.space_short is None
 
     def _is_synchronous(self, volume: int) -> bool:
         """Whether changes in the volume must be durable when their calls return. True if it is gone or damaged."""

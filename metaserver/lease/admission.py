@@ -21,10 +21,13 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import footprint, machine, reads
-from keelfs.core.entry import RENAME_EXCHANGE, Result
+from keelfs.core.entry import RENAME_EXCHANGE, RENAME_WHITEOUT, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Inode, Volume
+from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.tree import directory, inode_creation
@@ -32,7 +35,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.conflicts import Conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
-from keelfs.metaserver.lease.headroom import Scope, adjust
+from keelfs.metaserver.lease.headroom import Scope, adjust, any_owner, owner_scope
 from keelfs.metaserver.lease.records import DIRECTORY
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
 from keelfs.metaserver.session.streams import Stream
@@ -45,12 +48,14 @@ _Target = int | tuple[int, bytes]
 
 
 class _Charge(NamedTuple):
-    """What a change may cost. `rescopes`: it moves a directory to other limits, and with it all leases below."""
+    """What a change may cost. `rescopes`: it moves a directory to other limits, and with it all leases below. `assigns`: the
+    inodes whose owners it sets."""
 
     scope: Scope = ()
     cost_bytes: int = 0
     rescopes: bool = False
     changes: int = 1
+    assigns: tuple[int, ...] = ()
 
 
 _FREE: Final = _Charge()
@@ -69,18 +74,25 @@ class _Change(NamedTuple):
 
 
 class Admission:
-    """For one leadership. `unlimited`: the volumes that certainly have no limits."""
+    """For one leadership. `unlimited`: the volumes that certainly have no limits; `owners_unlimited`: none for users and
+    groups."""
 
-    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int]) -> None:
+    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn
         self._table = table
         self._unlimited = unlimited
-        self.growth: Final = GrowthLimits(txn, table, unlimited)
+        self._owners_unlimited = owners_unlimited
+        self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self._conflicts = Conflicts(txn)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
+        self._assigned: Counter[int] = Counter()
         self._authors: dict[_Target, list[int]] = {}  # a session for each change of the target
+
+    def limits_owners(self, volume: int) -> bool:
+        """Whether a user or group may have a quota in the volume."""
+        return volume not in self._owners_unlimited
 
     # --- requests that can wait ---
 
@@ -109,7 +121,7 @@ class Admission:
         if wanted:
             table.wait(wanted, partial(again, reported))
             return True
-        return kind in wire.CHANGES and self._awaits_headroom(stream, kind, message, partial(again, reported))
+        return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
 
     async def reach(self, volume: Volume, path: bytes) -> None:
         """Return when no lease is in the way of a path from the volume's root."""
@@ -143,10 +155,10 @@ class Admission:
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))
 
-    def _awaits_headroom(self, stream: Stream, kind: str, message: Any, then: Callable[[], None]) -> bool:
+    def _awaits_headroom(self, stream: Stream, request: meta_pb2.Request, kind: str, then: Callable[[], None]) -> bool:
         """Recall the leaseholders that a change displaces, if there are any. Nobody takes their place meanwhile."""
-        table, volume = self._table, stream.volume
-        scope, cost_bytes, rescopes, changes = self._charge(volume, kind, message)
+        table, volume, message = self._table, stream.volume, getattr(request, kind)
+        scope, cost_bytes, rescopes, changes, _ = self._charge(stream, request, kind)
         displaced = (
             table.leaseholders_in(volume, _tops(stream)) if rescopes else table.headroom.displaced(scope, cost_bytes, changes)
         )
@@ -184,11 +196,41 @@ class Admission:
                 yield leaseholder
             left -= one.work - before
 
-    def _charge(self, volume: int, kind: str, message: Any) -> _Charge:
+    def _charge(self, stream: Stream, request: meta_pb2.Request, kind: str) -> _Charge:
+        if stream.volume in self._unlimited or kind not in footprint.FIELDS:
+            return _FREE
         try:
-            return _FREE if volume in self._unlimited else self._charge_under_limits(volume, kind, message)
+            charge = self._charge_under_limits(stream.volume, kind, getattr(request, kind))
+            return self._with_owners(charge, stream, request, kind) if self.limits_owners(stream.volume) else charge
         except CorruptState:
             return _FREE  # the change will fail
+
+    def _with_owners(self, charge: _Charge, stream: Stream, request: meta_pb2.Request, kind: str) -> _Charge:
+        """Add the accounts of users and groups. The state lacks the changes in progress, which may make an inode, let it grow,
+        or give it away."""
+        txn, message = self._txn, getattr(request, kind)
+        owners, named = footprint.owners(txn, kind, message), footprint.inodes(kind, message)
+        cost_bytes = charge.cost_bytes or footprint.cost_bytes(txn, kind, message)
+        if kind == "rename":
+            moved = footprint.find_all(txn, [one.ino for one in footprint.entries(txn, kind, message)])
+            restored = [one for one in moved if one.flags & TRASHED]
+            owners += footprint.owners_of(restored)
+            cost_bytes += sum(map(bytes_of, restored))
+            if message.flags & RENAME_WHITEOUT:
+                owners += footprint.owners(txn, "mknod", message)
+        is_chown = kind == "setattr" and bool(footprint.new_owners(message))
+        if is_chown and len(set(owners)) == 2 and not (request.after or message.ino in self._assigned):
+            is_chown = False  # the owners stay
+        scope = owner_scope(stream.volume, owners)
+        if request.after:  # the journal before it charges only reserved owners, and at most a window
+            scope += tuple(self._table.headroom.reserved(stream.session))
+            cost_bytes += is_chown * footprint.WINDOW_BYTES
+        is_unborn = not request.after and any(inode_creation.is_leased(txn, stream.session, ino) for ino in named)
+        is_racing = message.ino in self._named if is_chown else not self._assigned.keys().isdisjoint(named)
+        if kind == "clone" or is_unborn or (is_racing and kind not in footprint.NEUTRAL):
+            scope, cost_bytes = (any_owner(stream.volume),), BYTES_MAX
+        assigns = tuple(named if is_chown else _numbers_taken(kind, message))
+        return _Charge(tuple({*charge.scope, *scope}), cost_bytes, charge.rescopes, footprint.count(kind, message), assigns)
 
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.headroom.scope, volume)
@@ -254,7 +296,7 @@ class Admission:
             return
         message = getattr(request, kind)
         parents = footprint.parents(kind, message)
-        inodes, charge = footprint.inodes(kind, message), self._charge(stream.volume, kind, message)
+        inodes, charge = footprint.inodes(kind, message), self._charge(stream, request, kind)
         targets: list[_Target] = [*inodes, *footprint.names(kind, message)]
         change = self._changes[key] = _Change(
             stream.volume,
@@ -295,9 +337,17 @@ class Admission:
             adjust(self._named, ino, by)
         for ino in change.moving:
             adjust(self._moving, ino, by)
+        for ino in change.charge.assigns:
+            adjust(self._assigned, ino, by)
         if change.charge is not _FREE:
             self._table.headroom.count_change(change.charge.scope, change.charge.cost_bytes, by, change.charge.changes)
             self._table.bar(change.volume, by * change.charge.rescopes)
+
+
+def _numbers_taken(kind: str, message: Any) -> list[int]:
+    """The numbers that a request chooses for its new inodes."""
+    made = message.files[:FILES_MAX] if kind == "create_files" else [message] * (kind in footprint.CREATING)
+    return [one.ino for one in made if one.ino]
 
 
 def _tops(stream: Stream) -> tuple[int, ...]:

@@ -2,7 +2,8 @@
 
 A change from a journal never waits for headroom, so headroom.py trusts each leaseholder to stay within its window. This module
 checks that. A refusal fences the session, so the rules count only the bytes that a request itself states. The state lags behind
-the journal, and an estimate from it could exceed that of an honest mount.
+the journal, and an estimate from it could exceed that of an honest mount. Only a chown needs such an estimate. So under
+quotas of users and groups, a mount first gets EAGAIN, and sends its changes again one by one.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease.headroom import adjust
+from keelfs.metaserver.lease.headroom import OWNERS_MAX, Scope, adjust, owner_scope
 from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
@@ -45,20 +46,23 @@ _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
 
 @dataclass(slots=True)
 class _Window:
-    """`pending`: the costs of unanswered changes by seq. `spent_bytes`: answered when the session had to stop already."""
+    """`pending`: the costs of unanswered changes by seq. `spent_bytes`: answered when the session had to stop already.
+    `owners`: the accounts of the users and groups that the unanswered changes have named."""
 
     pending: dict[int, int] = field(default_factory=dict)
     pending_bytes: int = 0
     spent_bytes: int = 0
+    owners: set[bytes] = field(default_factory=set)
 
 
 class GrowthLimits:
-    """For one leadership. `unlimited`: the volumes that certainly have no limits."""
+    """For one leadership. `unlimited`, `owners_unlimited`: see Admission."""
 
-    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int]) -> None:
+    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn
         self._table = table
         self._unlimited = unlimited
+        self._owners_unlimited = owners_unlimited
         self._windows: defaultdict[int, _Window] = defaultdict(_Window)  # by session
         self._steps: dict[tuple[int, int], int] = {}  # unanswered changes over STEP_BYTES, by session and seq
         self._steps_bytes: Counter[int] = Counter()  # their sum by volume
@@ -80,9 +84,11 @@ class GrowthLimits:
             if is_limited and size and not subtree.is_whole and kind != "create_files":
                 self._require_quota(subtree, kind, message, size)
             if is_limited and request.at_ns:
-                self._take_window(
-                    session.id, subtree, request.seq, size + footprint.count(kind, message) * footprint.CHANGE_BYTES
-                )
+                owners = [] if session.volume in self._owners_unlimited else footprint.owners(self._txn, kind, message)
+                if kind == "setattr" and owners and (inode := footprint.find(self._txn, message.ino)):
+                    size = footprint.given_bytes(inode, message)
+                cost = size + footprint.count(kind, message) * footprint.CHANGE_BYTES
+                self._take_window(session.id, subtree, request.seq, cost, owner_scope(session.volume, owners))
             if size > STEP_BYTES:
                 self._take_step(session, request.seq, size)
         except CorruptState:
@@ -111,18 +117,27 @@ class GrowthLimits:
         (used, _), _ = ledger(self._txn, volume)
         return used
 
-    def _take_window(self, session: int, subtree: Subtree, seq: int, cost: int) -> None:
+    def _take_window(self, session: int, subtree: Subtree, seq: int, cost: int, owners: Scope) -> None:
         """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is
         headroom."""
         window, table = self._windows[session], self._table
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return
+        if table.count(session) and not table.is_late(session) and not table.headroom.reserved(session) >= set(owners):
+            raise FsError(errno.EDQUOT, "the journal charges a user or group that the mount has not reserved")
+        if not window.pending:
+            window.owners.clear()
+        if len(window.owners) > 2 * OWNERS_MAX:
+            raise FsError(errno.EDQUOT, "the journal charges too many users and groups")
+        window.owners.update(owners)
         pending = window.pending_bytes + cost
         exceeds = pending + window.spent_bytes > footprint.WINDOW_BYTES
         if exceeds or not table.count(session):  # otherwise its headroom is kept
-            others = table.headroom.displaced(table.headroom.scope(subtree.volume, (subtree.top,)), pending) - {session}
+            scope = (*table.headroom.scope(subtree.volume, (subtree.top,)), *window.owners)
+            others = table.headroom.displaced(scope, pending) - {session}
             if others and exceeds:
-                raise FsError(errno.ENOSPC, "the journal exceeds its window, and other mounts need the remaining headroom")
+                number = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
+                raise FsError(number, "the journal exceeds its window, and other mounts need the remaining headroom")
             table.wait([(other, EVERYTHING) for other in others])
         window.pending[seq], window.pending_bytes = cost, pending
 

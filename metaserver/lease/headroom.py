@@ -9,22 +9,31 @@ The leader checks this before it grants a lease, before it accepts another chang
 headroom is too small, the leaseholders return their leases. So close to a limit the service decides every change, and quotas
 stay exact. Soft limits count like hard ones. What snapshots keep can grow by any amount at once. It ends leases here, but
 refuses no change from a journal (core/space/budgets.py).
+
+A lease tells which directories a mount charges, but not which users and groups. So the mount reserves each owner before it
+first charges it, and is a leaseholder of that account until its last lease ends. It is also one of `any_owner`, which stands in
+for the accounts of a change whose owners are not known yet.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
-from typing import TypeVar
+from collections.abc import Iterable, Set
+from typing import Final, TypeVar
 
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState
-from keelfs.core.footprint import CHANGE_INODES, WINDOW_BYTES, WINDOW_CHANGES
-from keelfs.core.space import quotas
+from keelfs.core.footprint import CHANGE_INODES, GROUP, WINDOW_BYTES, WINDOW_CHANGES
+from keelfs.core.model import Limits
+from keelfs.core.space import budgets, quotas
+from keelfs.core.space.accounts import BYTES_MAX, DEFAULT_ID
 from keelfs.core.txn import ReadTxn
 
 #: The keys of the accounts whose limits apply in a directory, innermost first.
 Scope = tuple[bytes, ...]
+
+#: The most users and groups that a session may reserve.
+OWNERS_MAX: Final = 256
 
 _K = TypeVar("_K")
 
@@ -37,6 +46,16 @@ def adjust(counts: Counter[_K], key: _K, by: int) -> None:
         counts.pop(key, None)
 
 
+def owner_scope(volume: int, owners: Iterable[int]) -> Scope:
+    """The accounts of users and groups (footprint.owners), with or without limits."""
+    return tuple({keys.owner(volume, keys.USER if one < GROUP else keys.GROUP, one % GROUP): None for one in owners})
+
+
+def any_owner(volume: int) -> bytes:
+    """An account that has headroom for everything but a change of BYTES_MAX."""
+    return keys.owners(volume)
+
+
 class Headroom:
     """The accounts that have leaseholders, or changes in progress."""
 
@@ -44,6 +63,7 @@ class Headroom:
         self._txn = txn
         self._leaseholders: dict[bytes, Counter[int]] = {}  # account -> leases by session
         self._accounts: dict[int, Counter[bytes]] = {}  # session -> leases by account
+        self._owners: dict[int, set[bytes]] = {}  # session -> the accounts that it has reserved
         self._bytes: Counter[bytes] = Counter()  # of changes in progress
         self._changes: Counter[bytes] = Counter()
 
@@ -66,6 +86,23 @@ class Headroom:
                 del self._leaseholders[account]
             if not self._accounts[session]:
                 del self._accounts[session]
+
+    def reserved(self, session: int) -> Set[bytes]:
+        """The accounts of the users and groups that a session may charge under its leases."""
+        return self._owners.get(session, frozenset())
+
+    def reserve(self, session: int, volume: int, owners: Iterable[int]) -> bool:
+        """Keep a window for a leaseholder in the accounts of all these owners, if they have the headroom."""
+        new = tuple({any_owner(volume), *owner_scope(volume, owners)} - self.reserved(session))
+        if not self.admits_lease(new):
+            return False
+        self._owners.setdefault(session, set()).update(new)
+        self.count_lease(session, new, 1)
+        return True
+
+    def release(self, session: int) -> None:
+        """The session's last lease has ended."""
+        self.count_lease(session, tuple(self._owners.pop(session, ())), -1)
 
     def count_change(self, scope: Scope, cost_bytes: int, by: int, changes: int = 1) -> None:
         """A change without a lease begins (1) or ends (-1). `changes`: see footprint.count."""
@@ -91,21 +128,37 @@ class Headroom:
             return {leaseholder}
 
     def _fits(self, account: bytes, more_bytes: int, more_changes: int) -> bool:
-        if self._txn.get(account) is None:
-            return True  # removed, with its limits
         leaseholders = len(self._leaseholders.get(account, ()))
         size = leaseholders * WINDOW_BYTES + self._bytes[account] + more_bytes
         inodes = (leaseholders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
+        if account.startswith(keys.OWNER):
+            return self._fits_owner(account, size, inodes)
+        if self._txn.get(account) is None:
+            return True  # removed, with its limits
         if account.startswith(keys.LEDGER):
             used, settings = quotas.in_use(self._txn, keys.short_at(account, 1))
             return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.inodes_max)
         ino = keys.number_at(account)
         held = quotas.with_orphans(self._txn, ino, quotas.of_directory(self._txn, ino))
-        limits = held.limits
-        return limits is None or (
-            _within(held.bytes + size, limits.bytes, limits.soft_bytes)
-            and _within(held.files + held.dirs + inodes, limits.inodes_max, limits.soft_inodes)
-        )
+        return _allow(held.limits, held.bytes + size, held.files + held.dirs + inodes)
+
+    def _fits_owner(self, account: bytes, size: int, inodes: int) -> bool:
+        volume, kind = keys.short_at(account, 1), account[5:6]
+        if not kind:
+            return size < BYTES_MAX
+        held = quotas.of_owner(self._txn, volume, kind, keys.short_at(account, 6))
+        gets_defaults = held.limits is None or held.inherited  # as soon as it holds nothing
+        if gets_defaults and not _allow(quotas.of_owner(self._txn, volume, kind, DEFAULT_ID).limits, size, inodes):
+            return False
+        # A file that is open or large when the trash deletes it is charged to its owners again, and nothing checks that.
+        kept = budgets.of_account(self._txn, account).kept
+        return _allow(held.limits, held.bytes + kept.bytes + size, held.files + held.dirs + kept.inodes + inodes)
+
+
+def _allow(limits: Limits | None, size: int, inodes: int) -> bool:
+    return limits is None or (
+        _within(size, limits.bytes, limits.soft_bytes) and _within(inodes, limits.inodes_max, limits.soft_inodes)
+    )
 
 
 def _within(amount: int, *limits: int) -> bool:

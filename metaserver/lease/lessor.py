@@ -25,6 +25,7 @@ from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease import records
 from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.headroom import OWNERS_MAX
 from keelfs.metaserver.lease.table import EVERYTHING, Lease, LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -67,6 +68,10 @@ class Lessor:
 
     def acquire(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
         """Answer AcquireLease, now or when the other mounts have acknowledged. Raises FsError(EAGAIN)."""
+        if request.acquire_lease.owners:
+            self._reserve(stream, request.acquire_lease.owners[:5])
+            stream.frame.responses.add(id=request.id)
+            return
         lease = self._offer(stream, directory)
         if lease is None:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
@@ -87,6 +92,17 @@ class Lessor:
 
         stream.in_flight += 1
         self.interest.evict(stream, directory, files, answer)
+
+    def _reserve(self, stream: Stream, owners: Sequence[int]) -> None:
+        """Let a leaseholder charge these users and groups. Raises FsError."""
+        session, table = stream.session, self.table
+        if len(owners) > 4 or max(owners) >= 2 * footprint.GROUP:
+            raise FsError(errno.EINVAL, "a request reserves up to 4 users and groups, with ids of 32 bits")
+        if len(table.headroom.reserved(session)) > OWNERS_MAX:
+            table.wait([(session, EVERYTHING)])  # it begins again with those that it still needs
+        may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)
+        if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
+            raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
     def _collect(self, stream: Stream, directory: Inode, entries_max: int) -> tuple[dict[bytes, bytes], list[Inode]]:
         """records.collect, within the stream's share of the leader's time."""
@@ -112,6 +128,7 @@ class Lessor:
         if (
             not stream.leases
             or stream.is_uncached
+            or (self.admission.limits_owners(volume) and not stream.reserves_owners)
             or not directory.is_dir
             or not _grant_allows(stream, directory)
             or table.count(session) >= HELD_MAX
@@ -134,8 +151,10 @@ class Lessor:
         lease.is_sent = True
         if (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
-        limit = lease.scope[0] if lease.scope else b""
+        limits_owners = self.admission.limits_owners(lease.volume)
+        limit = lease.scope[0] if lease.scope else keys.OWNER * limits_owners
         told = meta_pb2.Lease(ino=ino, format=codec.FORMAT_VERSION, keys=found, values=found.values(), limit=limit)
+        told.limits_owners = limits_owners
         response.lease.CopyFrom(told)
         stream.account(told.ByteSize())
 
@@ -160,7 +179,14 @@ class Lessor:
             ops.RmDir: self._on_removed,
             ops.Rename: self._on_renamed,
             ops.Unlink: self._keep_open,
+            ops.SetQuota: self._on_quota,
         }
+
+    def _on_quota(self, item: Item, _: Result) -> None:
+        """The admin call has recalled all leases before. But if its caller gave up early, new ones may have been granted."""
+        assert isinstance(item.op, ops.SetQuota)
+        if item.op.kind != ops.QUOTA_DIRECTORY:
+            self.table.wait(self.table.everything(item.op.volume))
 
     def _on_made(self, item: Item, result: Result) -> None:
         """Lease a new directory to its maker, before any other session can see it."""

@@ -256,6 +256,7 @@ class LeaseTable:
             self._held[session].remove(ino)
         if ended and not self._held[session]:
             del self._held[session]
+            self.headroom.release(session)
         for ino in ended:
             self._finish((session, ino))
 

@@ -436,6 +436,7 @@ class SessionStreams:
         if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
             stream.snapshot = view.snapshot.number
         stream.leases = attach.leases and wants_cache and forwarded is None and not stream.snapshot
+        stream.reserves_owners = attach.reserves_owners
         # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
         return stream

@@ -98,5 +98,6 @@ class Stream(Outbox):
         self.cached_opens = False  # the client may open a file before it sends Open
         self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
+        self.reserves_owners = False  # also under quotas of users and groups
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)

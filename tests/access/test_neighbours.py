@@ -13,9 +13,10 @@ import pytest
 
 from keelfs.core import entry as ops
 from keelfs.core import machine, reads
-from keelfs.core.footprint import CHANGE_BYTES, WINDOW_BYTES
+from keelfs.core.footprint import CHANGE_BYTES, GROUP, WINDOW_BYTES
 from keelfs.core.model import Limits
 from keelfs.core.tree import trash
+from keelfs.metaserver.lease.headroom import OWNERS_MAX
 from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import line
 from tests.access.granted import secured
@@ -23,7 +24,7 @@ from tests.access.intruder import Intruder, intrude
 from tests.access.test_ways_out import Scene
 from tests.metaserver.stream_peer import ino_of
 
-LEASES = {"leases": True, "acknowledges": True}
+LEASES = {"leases": True, "acknowledges": True, "reserves_owners": True}
 MIB = 1 << 20
 HOUR_NS = 3600 * 10**9
 
@@ -83,6 +84,36 @@ async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: i
     while not (await journal(street.hostile, pb.Fallocate(ino=street.own.file, offset=at, length=step))).errno:
         at += step
     await street.assert_bob_can_write()
+
+
+@pytest.mark.parametrize("way", ["unreserved", "beyond the window", "chown"])
+async def test_a_journal_cannot_take_the_room_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
+    eve, own = street.hostile, street.own
+    ino_of(await street.admin.change(fallocate=pb.Fallocate(ino=own.file, length=450 * MIB)))
+    await street.site.apply(ops.SetQuota(street.admin.attached.volume_id, ops.QUOTA_USER, 7, Limits(bytes=500 * MIB)))
+    await lease(street.bob, eve)
+    was = reads.getattr(street.site.server.store, own.file)
+    for one in (street.bob, eve)[: 1 if way == "unreserved" else 2]:
+        owners = [7, GROUP + 7, was.uid, GROUP + was.gid]
+        assert not (await one.ask(pb.AcquireLease(ino=one.attached.root, owners=owners))).errno
+    made = await journal(eve, pb.Create(parent=own.top, name=b"new", mode=0o644, cred=pb.Cred(uid=7, gid=7)))
+    if way == "unreserved":
+        assert made.errno == errno.EDQUOT
+    elif way == "chown":
+        assert (await journal(eve, pb.SetAttr(ino=own.file, valid=ops.SetAttrValid.UID, uid=7))).errno == errno.ENOSPC
+    else:
+        assert (await journal(eve, pb.Fallocate(ino=ino_of(made), length=450 * MIB))).errno == errno.ENOSPC
+
+
+async def test_a_session_reserves_a_bounded_number_of_owners(street: Street) -> None:
+    eve, root = street.hostile, street.hostile.attached.root
+    assert (await eve.ask(pb.AcquireLease(ino=root, owners=[1]))).errno == errno.EAGAIN  # it has no lease
+    await lease(eve)
+    for owners in (range(5), [2 * GROUP]):
+        assert (await eve.ask(pb.AcquireLease(ino=root, owners=owners))).errno == errno.EINVAL
+    answers = [await eve.ask(pb.AcquireLease(ino=root, owners=range(at, at + 4))) for at in range(0, OWNERS_MAX + 4, 4)]
+    assert [one.errno for one in answers[-2:]] == [0, errno.EAGAIN]
+    assert await recalls(eve) == [pb.Recall.EVERYTHING]
 
 
 async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(street: Street) -> None:

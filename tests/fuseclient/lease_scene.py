@@ -24,6 +24,7 @@ from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
+from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
@@ -77,8 +78,8 @@ class Mount:
     async def mkdir(self, path: str) -> None:
         await answer(self.fs.names.mkdir(*await self.place(path), 0o755, 0, USER))
 
-    async def write(self, path: str, data: bytes = b"", flags: int = os.O_TRUNC) -> None:
-        attr, opened = await answer(self.fs.io.create(*await self.place(path), 0o644, 0, os.O_WRONLY | flags, USER))
+    async def write(self, path: str, data: bytes = b"", flags: int = os.O_TRUNC, who: Caller = USER) -> None:
+        attr, opened = await answer(self.fs.io.create(*await self.place(path), 0o644, 0, os.O_WRONLY | flags, who))
         await write(self.fs, attr.ino, opened.fh, 0, data)
         await close(self.fs, attr.ino, opened.fh)
 
@@ -158,6 +159,11 @@ class Scene:
     async def limit(self, path: str, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:
             whose = admin_pb2.QuotaRequest(volume="vol", path=f"/{path}".encode())
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
+
+    async def limit_owner(self, kind: int, number: int, **limits: int) -> None:
+        async with self.harness.admin_stub() as stub:
+            whose = admin_pb2.QuotaRequest(volume="vol", kind=kind, number=number)
             await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
 
 

@@ -124,7 +124,7 @@ class LocalMeta:
 
     def _attach(self) -> None:
         attach = self.session.attach("vol", b"", "test")
-        attach.leases = self._leases
+        attach.leases = attach.reserves_owners = self._leases
         beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), Caller("", insecure=True))
         self._live, self._stream = _outcome(beginning)
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached

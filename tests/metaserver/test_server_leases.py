@@ -114,7 +114,7 @@ async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> No
         assert (await one.mine.mkdir(b"heir", one.other))[1] is True
 
 
-async def test_a_limit_for_a_user_or_a_tight_limit_allows_no_leases(tmp_path: Path) -> None:
+async def test_a_limit_for_a_user_allows_a_mount_of_0_2_no_leases_and_a_tight_limit_none_at_all(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         async with one.harness.admin_stub() as stub:
             whose = admin_pb2.QuotaRequest(volume="vol", kind=ops.QUOTA_USER, number=1000)

@@ -228,10 +228,9 @@ def _why_no_leases(quota: admin_pb2.Quota) -> str:
     limits = quota.limits
     free_bytes = [limit - quota.bytes_used for limit in (limits.bytes, limits.soft_bytes) if limit]
     free_inodes = [limit - quota.files - quota.dirs for limit in (limits.inodes, limits.soft_inodes) if limit]
-    if quota.kind and (free_bytes or free_inodes):
-        return "a quota for users or groups turns exclusive leases off in the whole volume"
     if any(free < LEASE_BYTES for free in free_bytes) or any(free < LEASE_INODES for free in free_inodes):
-        return f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this tree gets no exclusive leases"
+        who = "owner" if quota.kind else "tree"
+        return f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this {who} gets no exclusive leases"
     return ""
 
 

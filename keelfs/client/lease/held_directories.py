@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from typing import Any
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -63,6 +64,22 @@ class HeldDirectories:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
             del self.acquiring[ino], self._touched[ino]
+
+    async def fetch(self, kind: str, message: Any, named: list[int]) -> None:
+        """Ask for what the state lacks for a change of these inodes. If the service refuses, hand them over."""
+        try:
+            if owners := self.state.unreserved(kind, message):
+                await self._reserve(owners)
+        except FsError as error:
+            _log.debug("the service decides a change", change=kind, why=str(error))
+            self.hand_over(named)
+
+    async def _reserve(self, owners: set[int]) -> None:
+        reserved = self.state.owners  # if the last lease ends meanwhile, the answer goes to a set that nobody uses
+        assert reserved is not None
+        request = pb.Request(acquire_lease=pb.AcquireLease(ino=self._link.attachment.root, owners=owners))
+        await self._link.sender.send(request, change=False)
+        reserved.update(owners)
 
     def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
         """Follow a change that the service decides. Its answer may bring a lease, or make one outdated."""

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from keelfs.client.lease.local_store import LocalStore
-from keelfs.core import codec, entry, keys
+from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
@@ -132,7 +132,9 @@ class _Unlimited(UsageAccounting):
 class LocalState:
     """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
     `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
-    `version`: of the last change. `contents_max`: how many bytes of small files it keeps."""
+    `version`: of the last change. `contents_max`: how many bytes of small files it keeps.
+    `owners`: the users and groups that local changes may charge (footprint.owners); None: all. They end with the last
+    lease."""
 
     def __init__(self) -> None:
         self.store = LocalStore()
@@ -142,6 +144,7 @@ class LocalState:
         self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
         self.version = 0
         self.has_limits = False  # False: no directory is under a limit
+        self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
         self._volume = 0
         self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
@@ -169,6 +172,16 @@ class LocalState:
             found.append(ino)
         return found
 
+    def lacks(self, kind: str, message: Any) -> bool:
+        """Whether the mount has to ask the service before it can make a change of local inodes (HeldDirectories.fetch)."""
+        return self.owners is not None and bool(self.unreserved(kind, message))
+
+    def unreserved(self, kind: str, message: Any) -> set[int]:
+        """The owners that a local change would charge without the right to."""
+        if self.owners is None or kind in footprint.REMOTE:
+            return set()
+        return set(footprint.owners(self.store, kind, message)) - self.owners
+
     def advance(self, version: int) -> None:
         """Count on from a version of the service, so that the count never reaches its next one."""
         self.version = max(self.version, version)
@@ -192,6 +205,10 @@ class LocalState:
         self._volume = self.inode(lease.ino).volume
         self._accounting = _Unlimited(settings, _alone)
         store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
+        if not lease.limits_owners:
+            self.owners = None
+        elif self.owners is None:
+            self.owners = set()
         self.directories[lease.ino] = lease.limit
         self.levels[lease.ino] = LEASED_LEVELS
         self.has_limits |= bool(lease.limit)
@@ -212,6 +229,8 @@ class LocalState:
         store, dropped = self.store, [ino]
         if self.directories.pop(ino, None) is not None:
             del self.levels[ino]
+            if not self.directories:
+                self.owners = None
             for key, value in store.scan(keys.listings(ino)):
                 child, _, name = codec.decode_listing(value)
                 directory.delete_entry(store, ino, name, keys.number_at(key, 9))
@@ -232,6 +251,7 @@ class LocalState:
         """Forget everything."""
         self.store = LocalStore()
         self.directories.clear()
+        self.owners = None
         self.levels.clear()
         self.inodes.clear()
         self.names.clear()

@@ -178,6 +178,8 @@ class Router:
             answer = self._change_here(request, kind, cost_bytes, named)
             if answer is not None:
                 return answer
+        elif state.lacks(kind, message):
+            return asyncio.ensure_future(self._after_fetching(request, kind, named))
         return self._change_there(request, kind, named)
 
     def _acquire(self, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
@@ -196,6 +198,10 @@ class Router:
         # A new lease may show that the change needs a subdirectory as well.
         return await self.change(request, may_acquire=len(self.state.directories) > held)
 
+    async def _after_fetching(self, request: pb.Request, kind: str, named: list[int]) -> pb.Response:
+        await self.held.fetch(kind, getattr(request, kind), named)
+        return await self.change(request, may_acquire=False)
+
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
         """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
         state = self.state
@@ -203,7 +209,7 @@ class Router:
             return None
         if namespace.NAME in (getattr(message, "name", b""), getattr(message, "name2", b"")):  # it may exist without a record
             return None
-        if kind == "mkdir" and state.levels.get(message.parent, 1) < 1:
+        if state.lacks(kind, message) or (kind == "mkdir" and state.levels.get(message.parent, 1) < 1):
             return None
         if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
             return None
