@@ -873,12 +873,15 @@ class ReadDir(_message.Message):
     ATTRS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     PACKED_LIMIT_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNKS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     after: _builtins.int
     limit: _builtins.int
     attrs: _builtins.bool
     packed_limit: _builtins.int
     """not 0: the answer may have packed_entries instead, and then up to so many, if that is more than `limit`"""
+    first_chunks: _builtins.bool
+    """with `attrs`: -> DirEntry.first_chunk. The page may then end before `limit`"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -890,10 +893,11 @@ class ReadDir(_message.Message):
         attrs: _builtins.bool = ...,
         cred: Global___Cred | None = ...,
         packed_limit: _builtins.int = ...,
+        first_chunks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attrs", b"attrs", "cred", b"cred", "ino", b"ino", "limit", b"limit", "packed_limit", b"packed_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attrs", b"attrs", "cred", b"cred", "first_chunks", b"first_chunks", "ino", b"ino", "limit", b"limit", "packed_limit", b"packed_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3290,11 +3294,15 @@ class DirEntry(_message.Message):
     INO_FIELD_NUMBER: _builtins.int
     TYPE_FIELD_NUMBER: _builtins.int
     ATTR_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     cookie: _builtins.int
     ino: _builtins.int
     type: _builtins.int
     attr: _builtins.bytes
+    """type: mode >> 12"""
+    first_chunk: _builtins.bytes
+    """a Response as to ReadSlices of chunk 0, without `attr`. Only of small files with one name"""
     def __init__(
         self,
         *,
@@ -3303,10 +3311,11 @@ class DirEntry(_message.Message):
         ino: _builtins.int = ...,
         type: _builtins.int = ...,
         attr: _builtins.bytes = ...,
+        first_chunk: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "cookie", b"cookie", "ino", b"ino", "name", b"name", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "cookie", b"cookie", "first_chunk", b"first_chunk", "ino", b"ino", "name", b"name", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

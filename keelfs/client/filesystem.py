@@ -106,7 +106,7 @@ class FileSystem:
         times = self._times = AccessTimes(cache, options.atime)
         self.listings = Listings(cache, times, clock, options.page_entries)
         self.names = Namespace(cache, self.listings)
-        self.io = FileIo(cache, self.names, times)
+        self.io = FileIo(cache, self.names, self.listings, times)
         self.locks = Locks(cache, self.io)
         self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)

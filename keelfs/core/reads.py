@@ -168,6 +168,20 @@ def is_removed(txn: ReadTxn, inode: Inode) -> bool:
     return bool(above) and directory.is_removed(txn, inode.volume, above)
 
 
+def first_chunk(txn: ReadTxn, file: Inode, extents_max: int, inline_bytes_max: int) -> Slices | None:
+    """Chunk 0 of a regular file, with inline data. None if it exceeds a limit."""
+    value = txn.get(keys.chunk(file.ino, 0)) if file.allocated else None
+    if value is None:
+        return None if file.allocated else Slices(file, {}, {}, 1)
+    if extents.check(value) > extents_max:
+        return None
+    decoded = extents.decode(value)
+    inline = [extent for extent in decoded if extent.inline]
+    if inline and sum([extent.size for extent in inline]) > inline_bytes_max:
+        return None
+    return Slices(file, {0: decoded}, {extent.slice: _inline_bytes(txn, extent) for extent in inline}, 1)
+
+
 def read_slices(txn: ReadTxn, ino: int, first_chunk: int, chunks: int) -> Slices:
     """The extents of `chunks` chunks from `first_chunk` on, with inline data. The answer covers fewer chunks, but at least one,
     if they exceed _ANSWER_BYTES_MAX. It covers more if these chunks and the following ones are all hole, or allocated and never

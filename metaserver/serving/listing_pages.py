@@ -7,14 +7,17 @@ depends on no user.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
 from keelfs.core import keys, reads
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Inode
 from keelfs.core.snapshots import namespace
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.store.overlay import GROUP_BYTES
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, packed_entries
@@ -26,6 +29,11 @@ ENTRIES_MIN: Final = 32  # smaller pages are cheap to read again
 ENTRIES_MAX: Final = 1 << 17  # in all pages; each takes about 600 bytes
 PACKED_MAX: Final = 4096  # entries in one answer
 UNUSED_S: Final = 30.0
+#: Of `answer_with_chunks`: the largest file, and the bytes of first chunks at which a page ends.
+SMALL_BYTES: Final = 16 << 20
+CHUNKS_BYTES_MAX: Final = 512 << 10
+_EXTENTS_MAX: Final = 4
+_INLINE_BYTES_MAX: Final = 64 << 10
 _ASKED_MAX: Final = 4096
 _ENTRY_BYTES: Final = 160  # without its name
 
@@ -64,7 +72,22 @@ class _Page:
         return packed_entries.pack(self.encoded)
 
 
-def _add_entries(response: meta_pb2.Response, read: reads.Page, hidden: frozenset[int]) -> list[int]:
+def _first_chunk(txn: ReadTxn, file: Inode) -> bytes:
+    """Empty if it is large or damaged. An Open of that file then gets it, or reports the damage."""
+    try:
+        slices = reads.first_chunk(txn, file, _EXTENTS_MAX, _INLINE_BYTES_MAX)
+    except CorruptState:
+        return b""
+    if slices is None:
+        return b""
+    response = meta_pb2.Response(count=1)
+    wire.encode_slices(response, slices)
+    return response.SerializeToString()
+
+
+def _add_entries(
+    response: meta_pb2.Response, read: reads.Page, hidden: frozenset[int], chunks: Mapping[int, bytes] = {}
+) -> list[int]:
     """Encode entries, without the attributes of `hidden`. Returns those that a watch on the directory does not cover."""
     add, ino = response.entries.add, read.directory.ino
     linked: list[int] = []
@@ -74,7 +97,9 @@ def _add_entries(response: meta_pb2.Response, read: reads.Page, hidden: frozense
             continue
         if inode.parent != ino:
             linked.append(inode.ino)
-        add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=wire.encode_attr(inode))
+        entry = add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=wire.encode_attr(inode))
+        if inode.ino in chunks:
+            entry.first_chunk = chunks[inode.ino]
     return linked
 
 
@@ -132,6 +157,27 @@ class ListingPages:
         response.packed_entries.extend([one.packed for one in pages])
         response.eof = pages[-1].eof
         return [ino for one in pages for ino in one.linked], sum([len(one.packed) for one in pages])
+
+    def answer_with_chunks(
+        self, response: meta_pb2.Response, key: PageKey, hidden_among: _Hidden, guard: Guard | None
+    ) -> tuple[list[int], int]:
+        """Like `answer`, with `first_chunk` for the small files that the session may open. Such pages are not kept."""
+        page, _, hidden = self._read(key, hidden_among)
+        ino, chunks, size = key.ino, dict[int, bytes](), 0
+        # A file with several names may be under the lease of another directory.
+        files = [one for *_, one in page.entries if one and one.is_reg and one.parent == ino and one.size <= SMALL_BYTES]
+        if files and namespace.is_live(ino) and reads.is_removed(self._txn, files[0]):
+            files = []  # only an Open keeps them from being swept
+        for file in files:
+            if size >= CHUNKS_BYTES_MAX:
+                count = next(at for at, one in enumerate(page.entries) if one.inode is file)
+                page = page._replace(entries=page.entries[:count], eof=False)
+                break
+            if guard is None or guard.may_read(file):
+                chunks[file.ino] = chunk = _first_chunk(self._txn, file)
+                size += len(chunk)
+        response.eof = page.eof
+        return _add_entries(response, page, hidden, chunks), size + sum([len(one.name) + _ENTRY_BYTES for one in page.entries])
 
     def _read(self, key: PageKey, hidden_among: _Hidden) -> _Read:
         page = reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs)

@@ -51,6 +51,8 @@ _log = get_logger(__name__)
 CHUNKS_MAX: Final = 64
 #: In one page of a listing. An entry of a snapshot takes several times as long to read as a live one.
 _SNAPSHOT_ENTRIES_MAX: Final = 256
+_FIRST_CHUNKS_MAX: Final = 384
+_SNAPSHOT_FIRST_CHUNKS_MAX: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +191,11 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
     key = PageKey(ino, m.after, limit, m.attrs, unlisted)
     hidden_among = partial(query.lessor.table.hidden_among, session.id)
-    linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)
+    if m.first_chunks and m.attrs:
+        key = key._replace(limit=min(limit, _FIRST_CHUNKS_MAX if is_live(ino) else _SNAPSHOT_FIRST_CHUNKS_MAX))
+        linked, size = query.pages.answer_with_chunks(response, key, hidden_among, stream.guard)
+    else:
+        linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)
     for one in linked:
         interest.watch(stream, one)
     stream.account(size)

@@ -69,7 +69,7 @@ async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) ->
 async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
     await both.two.write("g", NEW)
     service, source, _, settings = both.one.fs.cache.data.for_warming()
-    await Blocks(service, source, settings, both.one.fs.cache).of(await both.one.ino("g"), 0)
+    await Blocks(service, source, settings, both.one.fs).of(await both.one.ino("g"), 0)
     with mock.patch.object(both.one.meta, "read", side_effect=AssertionError):
         assert await both.one.read("g") == NEW
 

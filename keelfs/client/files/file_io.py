@@ -32,8 +32,10 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, size_of, version_of
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
+from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
+from keelfs.client.files.open_cache import Described
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
@@ -52,7 +54,7 @@ _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(self, cache: MetadataCache, names: Namespace, times: AccessTimes) -> None:
+    def __init__(self, cache: MetadataCache, names: Namespace, listings: Listings, times: AccessTimes) -> None:
         self._late = cache.late_holds
         self._late.on_due = self._hold_in_background
         self._cached = cache.opens
@@ -69,6 +71,7 @@ class FileIo:
         self._files = cache.files
         self._handles = cache.handles
         self._names = names
+        self._listings = listings
         self._reservation = cache.reservation
 
     # open and close
@@ -129,7 +132,7 @@ class FileIo:
             leased = self._meta.is_leased(ino)
             if leased and self._cache.pages.get(ino) == version:
                 return self._open_leased(attr, flags)
-            known = None if leased or self._late.removals else self._cached.get(ino)
+            known = None if leased or self._late.removals else self._cached.get(ino) or self._listed(attr)
             if known is not None and known.data_version == version and self._meta.attachment.cached_opens:
                 return self._open_cached(attr, flags, known.first)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
@@ -142,6 +145,14 @@ class FileIo:
             self._closed(file)
             raise
         return self._opened(file, flags, attr)
+
+    def _listed(self, attr: Attr) -> Described | None:
+        """What a listing has said about a file that is opened for the first time."""
+        first = self._listings.first_read(attr)
+        if first is None:
+            return None
+        self._cached.put(attr.ino, version := data_version_of(attr), first)
+        return Described(version, first)
 
     def _open_leased(self, attr: Attr, flags: int) -> Opened:
         """Open without a request: no other mount can have changed the file, and the kernel may still have its pages."""

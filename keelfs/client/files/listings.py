@@ -4,6 +4,9 @@ A page is requested once for all that need it: a reader at the end of the known 
 Prefetching starts after a few lookups within a second that could not be answered from the cache, and continues page by page
 while the directory is in use.
 
+While programs read files for the first time, pages also bring the first chunks of small files (lookahead.py), so that these
+open and read without a request. The mount then lists the directories of those files, and their subdirectories.
+
 A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle.
 """
 
@@ -14,13 +17,19 @@ import errno
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of
 from keelfs.client.cache.directory import END, Directory
+from keelfs.client.cache.lookahead import Lookahead
+from keelfs.client.data.chunk_maps import HOLE
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle
 from keelfs.client.operations import Caller, DirItem, Opened
+from keelfs.client.session.slice_service import chunk_maps
+from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
 
 PAGE_ENTRIES: Final = 1000
@@ -31,12 +40,24 @@ _PACKED_PAGES: Final = 3  # the leader may send this many at once when many moun
 _DOTS_END: Final = 2
 _BATCH_MIN: Final = 32
 _LACKING_MAX: Final = 8
+_WALK_PAGES_MAX: Final = 256
+_WALKS_MAX: Final = 4  # directories that are read ahead at a time
 _DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
-def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES) -> pb.Request:
+def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES, *, first_chunks: bool = False) -> pb.Request:
     """For entries with their attributes."""
-    return pb.Request(readdir=pb.ReadDir(ino=ino, after=after, limit=entries, attrs=True, packed_limit=_PACKED_PAGES * entries))
+    packed = _PACKED_PAGES * entries
+    return pb.Request(
+        readdir=pb.ReadDir(ino=ino, after=after, limit=entries, attrs=True, packed_limit=packed, first_chunks=first_chunks)
+    )
+
+
+def _map_of(first_chunk: bytes | None) -> ChunkMap | None:
+    try:
+        return None if first_chunk is None else chunk_maps(pb.Response.FromString(first_chunk)).get(0, HOLE)
+    except DecodeError:
+        return None
 
 
 class Listings:
@@ -55,6 +76,9 @@ class Listings:
         self._handles = cache.handles
         self._clock = clock
         self._page_entries = page_entries
+        self._ahead = Lookahead(clock)
+        self._walks: dict[int, asyncio.Task[object]] = {}  # by directory
+        cache.meta.events.reset.subscribe(lambda _: self._ahead.clear())
 
     # directory handles
 
@@ -186,17 +210,17 @@ class Listings:
         if raising and error is not None:
             raise FsError(error.errno, error.detail)
 
-    def _start_page(self, directory: Directory) -> asyncio.Task[FsError | None]:
-        task = asyncio.get_running_loop().create_task(self._fetch(directory))
+    def _start_page(self, directory: Directory, *, first_chunks: bool = False) -> asyncio.Task[FsError | None]:
+        task = asyncio.get_running_loop().create_task(self._fetch(directory, first_chunks or self._wants_chunks(directory)))
         directory.page = task
         return task
 
-    async def _fetch(self, directory: Directory) -> FsError | None:
+    async def _fetch(self, directory: Directory, first_chunks: bool) -> FsError | None:
         tick = self._attrs.tick
         asked = directory.ask()
         era = directory.era
         try:
-            response = await self._meta.read(page_request(directory.ino, directory.cursor, self._page_entries))
+            response = await self._read_page(directory.ino, directory.cursor, first_chunks)
             if response.attr:
                 self._cache.learn(response.attr, tick)
             if era == directory.era:
@@ -209,6 +233,12 @@ class Listings:
             directory.page = None
             directory.answered()
         return None
+
+    async def _read_page(self, ino: int, after: int, first_chunks: bool) -> pb.Response:
+        response = await self._meta.read(page_request(ino, after, self._page_entries, first_chunks=first_chunks))
+        if first_chunks:
+            self._ahead.add(ino, response, self._cache.opens.get)
+        return response
 
     def _take(self, directory: Directory, response: pb.Response, tick: int, asked: int) -> None:
         """Add a page to the listing. The loop runs for every entry of every listing, so it avoids unnecessary calls."""
@@ -245,7 +275,8 @@ class Listings:
             directory.misses = 0
             directory.missed_at_s = now
         directory.misses += 1
-        if directory.misses >= max(MISSES, len(directory.names) // 10 if directory.complete else 0):
+        needed = max(MISSES, len(directory.names) // 10 if directory.complete else 0)
+        if directory.misses >= needed or self._wants_chunks(directory):
             directory.filling = True
             self._cache.run_in_background(self._prefetch(directory), "reading a directory ahead")
 
@@ -266,3 +297,75 @@ class Listings:
         finally:
             directory.filling = False
             directory.misses = 0
+
+    # lookahead
+
+    def first_read(self, attr: Attr) -> ChunkMap | None:
+        """A program begins to read a file of which the mount knows only these current attributes. Returns the map of its first
+        chunk, if a listing has brought it. The file then had a name outside the trash."""
+        found, parent = self._ahead.take(attr), parent_of(attr)
+        if parent and parent not in self._walks and len(self._walks) < _WALKS_MAX and self._looks_ahead:
+            progress = self._ahead.progress(parent)
+            if progress.cursor != END or progress.below:
+                self._start_walk(parent, self._walk(parent))
+        return _map_of(found)
+
+    def known_map(self, ino: int) -> ChunkMap | None:
+        """The map of a file's first chunk, if a listing has brought it and no program has read the file yet."""
+        attr = self._attrs.get(ino)
+        return None if attr is None else _map_of(self._ahead.peek(attr))
+
+    async def with_maps(self, ino: int) -> list[DirItem] | None:
+        """Fetch a directory for `known_map`, as far as there is room. Returns its entries, if all are cached."""
+        while ino in self._walks:
+            await asyncio.wait([self._walks[ino]])
+        await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, lambda: self._has_room))])
+        directory = self._dirs.get(ino)
+        return list(directory.names.values()) if directory is not None and directory.complete else None
+
+    @property
+    def _has_room(self) -> bool:
+        return self._ahead.has_room and self._meta.attachment.cached_opens and not self._cache.always_asks
+
+    @property
+    def _looks_ahead(self) -> bool:
+        return self._ahead.is_paid and self._has_room
+
+    def _wants_chunks(self, directory: Directory) -> bool:
+        """Whether the next page of this listing is the next one of the lookahead as well."""
+        return self._looks_ahead and self._ahead.progress(directory.ino).cursor == directory.cursor != END
+
+    def _start_walk(self, ino: int, walk: Awaitable[None]) -> asyncio.Task[object]:
+        task = self._walks[ino] = self._cache.run_in_background(walk, "reading the files of a directory ahead")
+        task.add_done_callback(lambda _: self._walks.pop(ino))
+        return task
+
+    async def _walk(self, ino: int) -> None:
+        """Fetch the rest of a directory, and then the first page of each subdirectory."""
+        await self._fetch_chunks(ino, lambda: self._looks_ahead)
+        below = self._ahead.progress(ino).below
+        while below and self._looks_ahead:
+            child = below.pop(0)
+            # Without attributes it may be leased to another mount by now.
+            if not self._ahead.progress(child).cursor and self._attrs.get(child) is not None:
+                await self._fetch_chunks(child, lambda: self._looks_ahead, 1)
+
+    async def _fetch_chunks(self, ino: int, goes_on: Callable[[], bool], pages: int = _WALK_PAGES_MAX) -> None:
+        """The pages also extend the cached listing, if that ends where they begin."""
+        try:
+            for _ in range(pages):
+                after = self._ahead.progress(ino).cursor
+                if after == END or not goes_on():
+                    return
+                directory = self._dirs.at(ino)
+                if directory.page is None and directory.cursor == after:
+                    self._start_page(directory, first_chunks=True)
+                if directory.page is not None:
+                    await self.page(directory, raising=True)
+                    continue
+                tick = self._attrs.tick
+                for entry in (await self._read_page(ino, after, True)).entries:
+                    if entry.first_chunk:
+                        self._learn(entry.ino, entry.attr, tick)
+        except FsError:
+            self._ahead.progress(ino).cursor = END  # the open of each file will report it

@@ -9,7 +9,8 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import Place
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import HOLE
-from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import DirItem
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import block_ranges, extent_ranges
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap
@@ -25,12 +26,13 @@ class WarmupBlock(NamedTuple):
 
 
 class Blocks:
-    """`cache` gets the maps of small files, so that their opens need not ask again."""
+    """`files` may know the maps of small files. It gets the others, so that their opens need not ask again."""
 
     def __init__(
-        self, service: MetaSliceService, source: BlockSource, settings: DataSettings, cache: MetadataCache | None = None
+        self, service: MetaSliceService, source: BlockSource, settings: DataSettings, files: FileSystem | None = None
     ) -> None:
-        self._cache = cache
+        self._cache = files and files.cache
+        self._listings = files and files.listings
         self._service = service
         self._source = source
         self._objects = settings.objects
@@ -40,15 +42,31 @@ class Blocks:
     async def of(self, ino: int, offset: int, length: int = CHUNK_BYTES) -> list[WarmupBlock]:
         """The blocks of a range within one chunk, each once. Raises FsError."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
+        return self._blocks(await self._map(ino, chunk), ino, chunk, pos, length)
+
+    def known(self, ino: int) -> list[WarmupBlock] | None:
+        """The blocks of a file's first chunk, if that takes no request."""
+        if self._listings is None or self._cache is None:
+            return None
+        first = self._listings.known_map(ino) or ((opened := self._cache.opens.get(ino)) and opened.first)
+        return self._blocks(first, ino, 0, 0, CHUNK_BYTES) if first else None
+
+    async def listed(self, directory: int) -> list[DirItem] | None:
+        """Make the small files of a directory `known`, as far as possible. Returns its entries, if all are cached."""
+        return None if self._listings is None else await self._listings.with_maps(directory)
+
+    def _blocks(self, known: ChunkMap, ino: int, chunk: int, pos: int, length: int) -> list[WarmupBlock]:
         found: dict[BlockRef, WarmupBlock] = {}
-        for at, amount, extent, off in extent_ranges((await self._map(ino, chunk)).extents, pos, length):
+        for at, amount, extent, off in extent_ranges(known.extents, pos, length):
             if extent is None or extent.inline or extent.slice == ZEROS:
                 continue
             for number, start, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
                 ref = BlockRef(extent.slice, number, size)
                 place = Place(ino, chunk * CHUNK_BYTES + at + number * self._block_bytes + start - off)
-                known = found.get(ref) or WarmupBlock(ref, self._objects.key(*ref), place, 0)
-                found[ref] = known._replace(length=known.length + count)
+                if (before := found.get(ref)) is None:
+                    found[ref] = WarmupBlock(ref, self._objects.key(*ref), place, count)
+                else:
+                    found[ref] = before._replace(length=before.length + count)
         return list(found.values())
 
     async def head(self, ino: int, length: int) -> bytes:

@@ -136,28 +136,36 @@ class SamplePrefetch:
 
     async def _load(self, inodes: list[int]) -> None:
         """A file that is gone, or that the grant does not allow, is skipped."""
-        maps = await asyncio.gather(*(self._blocks.of(ino, 0) for ino in inodes), return_exceptions=True)
-        for block in (block for one in maps if isinstance(one, list) for block in one):
+        known = {ino: self._blocks.known(ino) for ino in inodes}
+        asking = [self._blocks.of(ino, 0) for ino, blocks in known.items() if blocks is None]
+        maps = await asyncio.gather(*asking, asyncio.sleep(0), return_exceptions=True)
+        for block in (block for one in (*known.values(), *maps) if isinstance(one, list) for block in one):
             if self._loader.has_room and not self._started.get(block.ref):
                 self._started.put(block.ref, True)
                 if await self._loader.start(block) is not None:
                     self._loaded_bytes += block.ref.size
 
     async def _survey(self, directory: int) -> Survey:
-        found: list[tuple[int, int]] = []
-        after = listed = 0
-        with contextlib.suppress(FsError):
-            while listed < _LISTED_MAX:
-                page = await self._meta.read(page_request(directory, after))
-                sizes = ((one.ino, size_of(parse(one.attr))) for one in page.entries if one.type == _REGULAR and one.attr)
-                found += [(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX]
-                if page.eof or not page.entries:
-                    break
-                after, listed = page.entries[-1].cookie, listed + len(page.entries)
-        found.sort()
+        sizes = await self._sizes(directory)
+        found = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
         survey = Survey(array("Q", (ino for ino, _ in found)), array("I", (size for _, size in found)), bytearray(len(found)))
         while self._known + len(found) > _KNOWN_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
             self._known -= len(self._surveys.pop(next(iter(self._surveys))).inodes)
         self._surveys[directory] = survey
         self._known += len(found)
         return survey
+
+    async def _sizes(self, directory: int) -> list[tuple[int, int]]:
+        """The inodes and sizes of its regular files."""
+        if (items := await self._blocks.listed(directory)) is not None:
+            return [(one.ino, size_of(one.attr)) for one in items if one.type == _REGULAR and one.attr]
+        found: list[tuple[int, int]] = []
+        after = listed = 0
+        with contextlib.suppress(FsError):
+            while listed < _LISTED_MAX:
+                page = await self._meta.read(page_request(directory, after))
+                found += [(one.ino, size_of(parse(one.attr))) for one in page.entries if one.type == _REGULAR and one.attr]
+                if page.eof or not page.entries:
+                    break
+                after, listed = page.entries[-1].cookie, listed + len(page.entries)
+        return found

@@ -73,7 +73,7 @@ async def warming(
 ) -> AsyncIterator[None]:
     """`attributes` decides who may read a file. `wants_cache`: the cache's size is not 0."""
     (service, source, cache, settings), clock = data.for_warming(), LoopClock()
-    blocks, answers = Blocks(service, source, settings, files.cache), _Requests(files, attributes, wants_cache=wants_cache)
+    blocks, answers = Blocks(service, source, settings, files), _Requests(files, attributes, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:
         group_prefetch = None
         if data.group is not None:

@@ -1,0 +1,99 @@
+"""The first chunks of files that listings have brought before any program read them, and the rule for how many to ask for.
+
+A file's entry is valid while its cached attributes equal those that came with it, so no invalidation has to reach it.
+Each file that is read for the first time pays for FILES_PER_READ listed ones. So a program that reads a few files, or only
+lists, causes no waste. A random reader of a huge data set fills the table once, and that ends the lookahead.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.base.bounded import Recent
+from keelfs.client.attr import Attr
+from keelfs.client.cache.directory import END
+from keelfs.protos import meta_pb2 as pb
+
+#: So many first reads pay for nothing.
+READS_MIN: Final = 3
+FILES_PER_READ: Final = 64
+#: After this time without a first read, the mount starts over.
+PAUSE_S: Final = 10.0
+_BYTES_MAX: Final = 32 << 20
+_FILE_BYTES: Final = 450  # besides its chunk. So the files are fewer than the attribute cache keeps
+_DIRECTORY_FILES: Final = 16  # a request costs as much as this many entries
+_DIRECTORIES_MAX: Final = 20_000
+_BELOW_MAX: Final = 16
+_DIRECTORY: Final = 4  # S_IFDIR >> 12
+
+
+@dataclass(slots=True)
+class Progress:
+    """Of a directory: its entries up to the cookie `cursor` have come with their chunks."""
+
+    cursor: int = 0
+    below: list[int] = field(default_factory=list)  # subdirectories that nobody has looked into yet
+
+
+class Lookahead:
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._read_s = -math.inf
+        self.clear()
+
+    def clear(self) -> None:
+        self._files: dict[int, tuple[bytes, bytes]] = {}  # attributes, DirEntry.first_chunk
+        self._directories: Recent[int, Progress] = Recent(_DIRECTORIES_MAX)
+        self._bytes = 0
+        self._credit = -READS_MIN * FILES_PER_READ  # entries
+
+    @property
+    def has_room(self) -> bool:
+        return self._bytes < _BYTES_MAX
+
+    @property
+    def is_paid(self) -> bool:
+        """Whether another page is paid for."""
+        return self._credit > 0 and self._clock() - self._read_s <= PAUSE_S
+
+    def progress(self, directory: int) -> Progress:
+        found = self._directories.get(directory)
+        if found is None:
+            self._directories.put(directory, found := Progress())
+        return found
+
+    def add(self, directory: int, page: pb.Response, is_known: Callable[[int], object]) -> None:
+        """Keep the directory's next page, except for files that are known already."""
+        progress, files = self.progress(directory), self._files
+        entries: Sequence[pb.DirEntry] = page.entries
+        progress.cursor = END if page.eof or not entries else entries[-1].cookie
+        self._credit -= len(entries) + _DIRECTORY_FILES
+        for entry in entries:
+            if chunk := entry.first_chunk:
+                if not is_known(ino := entry.ino):
+                    if ino in files:
+                        self._bytes -= len(files[ino][1]) + _FILE_BYTES
+                    files[ino] = entry.attr, chunk
+                    self._bytes += len(chunk) + _FILE_BYTES
+            # One without attributes is leased to another mount, and a listing would recall that lease.
+            elif entry.type == _DIRECTORY and entry.attr and len(progress.below) < _BELOW_MAX:
+                progress.below.append(entry.ino)
+
+    def peek(self, attr: Attr) -> bytes | None:
+        """The DirEntry.first_chunk of a file with these current attributes."""
+        found = self._files.get(attr.ino)
+        return found[1] if found is not None and found[0] == attr.raw else None
+
+    def take(self, attr: Attr) -> bytes | None:
+        """The same for a program's first read of the file."""
+        now_s, found = self._clock(), self._files.pop(attr.ino, None)
+        if found is not None:
+            self._bytes -= len(found[1]) + _FILE_BYTES
+        elif now_s - self._read_s > PAUSE_S:
+            self.clear()
+        self._read_s = now_s
+        self._credit += FILES_PER_READ
+        return found[1] if found is not None and found[0] == attr.raw else None
