@@ -62,6 +62,14 @@ async def stat(peer: Peer, ino: int) -> int:
     return (await send(peer, pb.GetAttr(ino=ino))).errno
 
 
+async def test_a_listing_of_a_snapshot_has_the_old_contents(admin: Peer) -> None:
+    live = await sample(admin, b"listed")
+    then = old(await snap(admin, live.top), live)
+    ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
+    pages = [await send(admin, pb.ReadDir(ino=top, attrs=True, first_chunks=True)) for top in (then.top, live.top)]
+    assert [SECRET in page.entries[0].first_chunk for page in pages] == [True, False]
+
+
 async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin: Peer) -> None:
     live = await sample(admin, b"frozen")
     ino_of(await send(admin, pb.Link(ino=live.file, parent=admin.root, name=b"outside")))

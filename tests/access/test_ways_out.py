@@ -427,6 +427,9 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
     async with scene.eve() as eve:
         opened = await eve.ask(pb.Open(ino=file, flags=os.O_WRONLY, want_slices=True))
         assert (opened.errno, len(opened.inline_data)) == (0, 0)
+        listing = pb.ReadDir(ino=top, attrs=True, first_chunks=True)
+        assert SECRET in (await scene.admin.read(readdir=listing)).entries[0].first_chunk
+        assert {one.first_chunk for one in (await eve.ask(listing)).entries} == {b""}
         assert (await eve.ask(pb.ResolvePath(**{"from": top}, path=b"private/below"))).errno == errno.EACCES
         await eve.ask(pb.Lookup(parent=scene.own.dir, name=b"none"))
         await mkdir(scene.admin, SECRET, scene.own.dir)
