@@ -20,7 +20,6 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, size_of
 from keelfs.client.data.data_api import FileData
-from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import Caller, DirItem, KernelCache, OperationsWrapper
 from keelfs.client.session.meta_client import MetaClient
@@ -39,9 +38,10 @@ _SYSTEM: Final = Caller(0, 0, 0)
 class _RecentFiles:
     """The files that were read last, with their maps and read-ahead. Closing one does not disturb reads under way."""
 
-    def __init__(self, cache: MetadataCache) -> None:
+    def __init__(self, files: FileSystem) -> None:
         self.files: OrderedDict[int, FileData] = OrderedDict()  # oldest first
-        self._cache = cache
+        self._cache = files.cache
+        self._listings = files.listings
 
     def get(self, ino: int) -> FileData | None:
         data = self.files.get(ino)
@@ -52,8 +52,9 @@ class _RecentFiles:
     def open(self, attr: Attr) -> FileData:
         data = self.files[attr.ino] = self._cache.data.file(attr)
         known = self._cache.opens.get(attr.ino)
-        if known is not None and known.first is not None:
-            data.prime(known.first)
+        first = self._listings.first_read(attr) if known is None else known.first
+        if first is not None:
+            data.prime(first)
         self.close_oldest(keep=FILES_MAX)
         return data
 
@@ -84,7 +85,7 @@ class SnapshotCalls(OperationsWrapper):
         self._scope = meta.terms.scope
         self._kernel: KernelCache | None = None
         # Two tables, so that many small files do not end the read-ahead of large ones.
-        self._small, self._large = _RecentFiles(files.cache), _RecentFiles(files.cache)
+        self._small, self._large = _RecentFiles(files), _RecentFiles(files)
         self._listings: list[_Listing] = []  # oldest first
         files.cache.always_asks = False
         meta.events.reset.unsubscribe(files.reset)

@@ -39,8 +39,9 @@ from keelfs.client.files.open_cache import Described
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
+from keelfs.client.session.slice_service import first_map
 from keelfs.client.session.terms import Terms
-from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -221,8 +222,7 @@ class FileIo:
         if not (file.stale or response.removed or flags & os.O_ACCMODE or self._meta.is_leased(ino)):
             self._cached.put(ino, data_version_of(attr))
         if response.extents and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
-            extents = [Extent(e.pos, e.len, e.slice, e.off, e.size, e.inline) for e in response.extents if e.chunk == 0]
-            file.data.prime(ChunkMap(tuple(extents), {inline.slice: inline.data for inline in response.inline_data}))
+            file.data.prime(first_map(response))
         return file, attr
 
     def _is_doubtful(self, ino: int, caller: Caller) -> bool:

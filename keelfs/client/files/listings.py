@@ -23,12 +23,11 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of
 from keelfs.client.cache.directory import END, Directory
 from keelfs.client.cache.lookahead import Lookahead
-from keelfs.client.data.chunk_maps import HOLE
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle
 from keelfs.client.operations import Caller, DirItem, Opened
-from keelfs.client.session.slice_service import chunk_maps
+from keelfs.client.session.slice_service import first_map
 from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
 
@@ -54,8 +53,10 @@ def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES, *, first_chu
 
 
 def _map_of(first_chunk: bytes | None) -> ChunkMap | None:
+    if first_chunk is None:
+        return None
     try:
-        return None if first_chunk is None else chunk_maps(pb.Response.FromString(first_chunk)).get(0, HOLE)
+        return first_map(pb.Response.FromString(first_chunk))
     except DecodeError:
         return None
 
@@ -311,7 +312,9 @@ class Listings:
         return _map_of(found)
 
     def known_map(self, ino: int) -> ChunkMap | None:
-        """The map of a file's first chunk, if a listing has brought it and no program has read the file yet."""
+        """The map of a file's first chunk, if it is cached."""
+        if (known := self._cache.opens.get(ino)) is not None:
+            return known.first
         attr = self._attrs.get(ino)
         return None if attr is None else _map_of(self._ahead.peek(attr))
 

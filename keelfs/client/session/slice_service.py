@@ -199,6 +199,13 @@ async def _covered(
         raise
 
 
+def first_map(response: pb.Response) -> ChunkMap:
+    """Like `chunk_maps`, for a response about chunk 0 alone."""
+    extents = [Extent(one.pos, one.len, one.slice, one.off, one.size, one.inline) for one in response.extents]
+    inline = response.inline_data
+    return ChunkMap(tuple(extents), {one.slice: one.data for one in inline} if inline else {})
+
+
 def chunk_maps(response: pb.Response) -> dict[int, ChunkMap]:
     """Extents and inline data from a response to ReadSlices or Open, by chunk."""
     inline = {one.slice: one.data for one in response.inline_data}

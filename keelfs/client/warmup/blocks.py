@@ -31,8 +31,7 @@ class Blocks:
     def __init__(
         self, service: MetaSliceService, source: BlockSource, settings: DataSettings, files: FileSystem | None = None
     ) -> None:
-        self._cache = files and files.cache
-        self._listings = files and files.listings
+        self._files = files
         self._service = service
         self._source = source
         self._objects = settings.objects
@@ -46,14 +45,12 @@ class Blocks:
 
     def known(self, ino: int) -> list[WarmupBlock] | None:
         """The blocks of a file's first chunk, if that takes no request."""
-        if self._listings is None or self._cache is None:
-            return None
-        first = self._listings.known_map(ino) or ((opened := self._cache.opens.get(ino)) and opened.first)
-        return self._blocks(first, ino, 0, 0, CHUNK_BYTES) if first else None
+        first = None if self._files is None else self._files.listings.known_map(ino)
+        return None if first is None else self._blocks(first, ino, 0, 0, CHUNK_BYTES)
 
     async def listed(self, directory: int) -> list[DirItem] | None:
         """Make the small files of a directory `known`, as far as possible. Returns its entries, if all are cached."""
-        return None if self._listings is None else await self._listings.with_maps(directory)
+        return None if self._files is None else await self._files.listings.with_maps(directory)
 
     def _blocks(self, known: ChunkMap, ino: int, chunk: int, pos: int, length: int) -> list[WarmupBlock]:
         found: dict[BlockRef, WarmupBlock] = {}
@@ -82,9 +79,9 @@ class Blocks:
         return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0)))
 
     async def _map(self, ino: int, chunk: int) -> ChunkMap:
-        tick = 0 if self._cache is None else self._cache.attrs.tick
+        tick = 0 if self._files is None else self._files.cache.attrs.tick
         attr, maps = await self._service.read(ino, chunk, 1)
         found = maps.get(chunk, HOLE)
-        if self._cache is not None and not chunk:
-            self._cache.learn_map(attr, found, tick)
+        if self._files is not None and not chunk:
+            self._files.cache.learn_map(attr, found, tick)
         return found
