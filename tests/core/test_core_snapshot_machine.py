@@ -46,7 +46,7 @@ OF_CLUSTER = {
     *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore),
     *(e.Fence, e.AddGrant, e.RevokeGrant, e.SkipNumbers, e.RaiseFormat),
 }
-NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.LeaseIds, e.SetLock, e.CancelLock, e.Clone)
+NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.LeaseIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)
 Copy = dict[bytes, tuple[Any, ...]]
 #: Operations that build on each other. It gets the result of each, and other operations come in between.
 Job = Generator[e.Op, Result, None]
@@ -319,6 +319,15 @@ def unnamed_file(run: Run) -> Job:
         yield e.Link(inode.ino, *run.place(), ROOT)
 
 
+def finished_files(run: Run) -> Job:
+    first, pack = (yield e.LeaseIds(e.LEASE_INODES, 2)).first, next(run.slices)
+    pieces = [e.NewSlice(0, 0, pack, 40, 20 * at, 20, joins=at > 0, digests=bytes(32)) for at in range(2)]
+    places = [(Ino(first + at), data, *run.place()) for at, data in enumerate(pieces)]
+    files = [e.NewFile(parent, 0o644, 0, 1, None, 0o600, name, ino, 0, 0, 0, 0, data) for ino, data, parent, name in places]
+    if not (yield e.CreateFiles(tuple(files), ROOT)).errno:
+        run.written.add(pack)
+
+
 def other_volume(run: Run) -> Job:
     """An empty one, or one that is loaded from a dump."""
     if run.random.random() < 0.5:
@@ -341,7 +350,7 @@ class Jobs:
         self.running: dict[Callable[[Run], Job], tuple[Job, e.Op]] = {}
 
     def step(self, *, may_start: bool = True) -> None:
-        for kind, share in ((clone, 0.1), (mount, 0.03), (unnamed_file, 0.05), (other_volume, 0.015)):
+        for kind, share in ((clone, 0.1), (mount, 0.03), (unnamed_file, 0.05), (finished_files, 0.05), (other_volume, 0.015)):
             if may_start and kind not in self.running and self.run.random.random() < share:
                 job = kind(self.run)
                 self.running[kind] = job, next(job)

@@ -223,3 +223,15 @@ def test_a_pack_is_copied_once_if_any_of_its_files_is_chosen() -> None:
     site.record(e.Repack(9, 1, (e.CopiedRange(8, 0, 1, 0),), ((files[0], 0),)))
     told = site.copying.arrived(site.position)
     assert (told.slices, told.sizes) == ([7, 8], [SIZE, 3])
+
+
+def test_a_batch_brings_the_slices_of_its_chosen_files() -> None:
+    site = Site()
+    first = site.world.do(e.LeaseIds(e.LEASE_INODES, 3)).first
+    places = enumerate(zip((site.world.root, site.chosen, site.chosen), NAMES, strict=True))
+    files = [
+        e.NewFile(parent, 0o644, 0, None, None, None, name, first + at, 0, 0, 0, 0, e.NewSlice(0, 0, 7 + at, SIZE, 0, SIZE))
+        for at, (parent, name) in places
+    ]
+    site.record(e.CreateFiles(tuple(files), ROOT))
+    assert site.copying.arrived(site.position).slices == [8, 9]

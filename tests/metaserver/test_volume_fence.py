@@ -54,6 +54,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "reserve_room": lambda t: [pb.ReserveRoom(ino=t.file, least=1, wanted=1)],
     "acquire_lease": lambda t: [pb.AcquireLease(ino=t.root, entries_max=9)],
     "create": lambda t: [pb.Create(parent=t.root, name=b"n", mode=0o644), pb.Create(parent=t.root, name=b"file")],
+    "create_files": lambda t: [pb.CreateFiles(files=[pb.NewFile(parent=t.root, name=name)]) for name in (b"n", b"file")],
     "mkdir": lambda t: [pb.MkDir(parent=t.root, name=b"n")],
     "mknod": lambda t: [pb.MkNod(parent=t.root, name=b"n", mode=0o010644)],
     "symlink": lambda t: [pb.SymLink(parent=t.root, name=b"n", target=b"t")],
