@@ -159,6 +159,17 @@ def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
     assert world.do(CreateFiles((given, kept), user)).count == 2
 
 
+@pytest.mark.parametrize("trash_days", [0, 1])
+def test_a_removed_directory_takes_no_batch(trash_days: int) -> None:
+    world = World(f'{{"trash_days": {trash_days}}}')
+    removed = world.inode_of(ops.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
+    world.inode_of(ops.RmDir(world.root, b"d", ROOT))
+    file = NewFile(
+        removed, 0, 0, None, None, None, b"f", Ino(world.do(ops.LeaseIds(ops.LEASE_INODES, 1)).first), 0, 0, 0, 0, None
+    )
+    assert world.do(CreateFiles((file,), ROOT)).errno == errno.ENOENT
+
+
 def test_a_batch_with_many_shapes_under_a_long_acl_is_too_much_work() -> None:
     world = World('{"acl": true}')
     world.inode_of(ops.SetXattr(world.root, acl.DEFAULT, default_acl(70), 0, ROOT))

@@ -166,7 +166,7 @@ class Run:
             (1, lambda: e.SymLink(*self.place(), draw.choice(NAMES), ROOT)),
             (4, lambda: e.Link(file, *self.place(), ROOT)),
             (4, lambda: e.Unlink(*self.entry(), ROOT)),
-            (2, lambda: e.RmDir(*self.entry(), ROOT)),
+            (4, lambda: e.RmDir(*self.entry(), ROOT)),
             (6, lambda: e.Rename(*self.entry(), *self.place(), draw.choice([0, 0, 0, e.RENAME_WHITEOUT]), ROOT)),
             (4, lambda: e.Rename(*self.entry(), *self.entry(), draw.choice([0, e.RENAME_EXCHANGE]), ROOT)),
             (8, self.write),

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import struct
+from collections.abc import Iterable
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -64,6 +65,17 @@ def added(page: bytes | None, session: int, use: Use) -> bytes:
             raise FsError(errno.EINVAL, f"slice {number} was committed before")
         page = b"%b%c%b" % (page[:at], page[at] | bit, page[at + 1 :])
     return page + _PACK.pack(number, size, end) if end < size else page
+
+
+def merged(uses: Iterable[Use]) -> list[Use]:
+    """The same effect with fewer uses: a valid join becomes part of the use of its pack just before it."""
+    kept: list[Use] = []
+    for use in uses:
+        if use.joins and kept and (last := kept[-1])[:2] == use[:2] and last.end <= use.start:
+            kept[-1] = Use(last.slice, last.size, last.start, use.end, last.joins)
+        else:
+            kept.append(use)
+    return kept
 
 
 def close_packs(txn: WriteTxn, deleted: set[int]) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 from keelfs.core import keys
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import digests, extents, slice_leases, slices
-from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slice_uses import Use, merged
 from keelfs.core.entry import CreateFiles, NewFile, NewSlice, Result, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, ancestors
@@ -112,8 +112,8 @@ class _Batch:
     def _shape(self, file: NewFile) -> _Shape:
         txn, ctx, cred = self._txn, self._ctx, self._op.cred
         parent = directory.enter(txn, ctx, file.parent, cred)
-        self._require_little_work(parent)
         directory.require_writable(txn, ctx.accounting.above, parent, cred)
+        self._require_little_work(parent)
         self._directories.setdefault(parent.ino, _Directory(parent, parent.next_cookie))
         mode = 0o100000 | file.mode & 0o7777
         created = inode_creation.prepare(txn, ctx, parent, file.name, mode, cred, file.ino, umask=file.umask)
@@ -156,7 +156,7 @@ class _Batch:
     def finish(self) -> Result:
         txn, ctx, accounting, last = self._txn, self._ctx, self._ctx.accounting, self._files[-1]
         if self._uses:
-            slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, self._uses))
+            slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, merged(self._uses)))
         for pack, count in Counter([use.slice for use in self._uses if use.joins]).items():
             slices.add_owners(txn, pack, count)
         costs = [(shape.final, Cost(sum(shape.sizes), len(shape.sizes))) for shape in self._shapes.values()]
