@@ -105,6 +105,7 @@ posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checko
 bench: setup-dev ## ratios against a local directory and JuiceFS, written to bench/results
 	$(BIN)/python -m bench --juicefs "$(JUICEFS)"
 	$(MAKE) bench-data
+	$(BIN)/python -m bench.small_files --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
 
 bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/benchmarks.md
 	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"

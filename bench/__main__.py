@@ -47,7 +47,7 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of operations; small: only see that it runs")
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the systems live; same disk for all")
     parser.add_argument("--results", type=Path, default=HERE / "results", help="where rows and flame graphs are recorded")
-    parser.add_argument("--docs", type=Path, default=HERE.parent / "docs", help="where the tables and the chart are written")
+    parser.add_argument("--docs", type=Path, default=HERE.parent / "docs", help="where the tables are written")
     options = parser.parse_args(argv)
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
@@ -76,10 +76,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     if "report" in options.parts:
         document = options.docs / "benchmarks.md"
         report.write(document, report.render(report.load(options.results)))
-        try:
-            report.draw(document, options.docs / "images" / "speed.svg")
-        except BenchError as error:
-            print(f"bench: the chart is unchanged: {error}", file=sys.stderr)
     return 0
 
 

@@ -7,15 +7,12 @@ table is typed by hand: `python -m bench report` writes them from bench/results/
 from __future__ import annotations
 
 import json
-import re
 import statistics
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench import charts
-from bench.programs import BenchError
 from bench.recording import record, recorded
 
 NOT_RECORDED = "Not recorded."
@@ -70,18 +67,6 @@ TABLES = {
     "s3": ("A source tree on an S3 server 5 ms away", "seconds", "puts", "PUTs"),
     "modes": ("Synchronous mounts, and two mounts in one directory", "ops/s", "cpu_s_per_1000", "CPU-s per 1000"),
 }
-#: The rows of the README's chart: label, part, and the goal's name in that part's table. Keep the worst result among them.
-CHART = (
-    ("create files, 1 thread", "metadata", "create, 1 threads"),
-    ("create files, 16 threads", "metadata", "create, 16 threads"),
-    ("write 4 KiB files, 1 thread", "metadata", "write4k, 1 threads"),
-    ("write 4 KiB files, 16 threads", "metadata", "write4k, 16 threads"),
-    ("read cached 4 KiB files, 16 threads", "metadata", "read4k_warm, 16 threads"),
-    ("tar x, local store", "scenario", "tar_x"),
-    ("rm -rf, local store", "scenario", "rm_rf"),
-    ("tar x, S3 5 ms away", "s3", "tar_x"),
-    ("git clone, S3 5 ms away", "s3", "git_clone"),
-)
 
 
 def load(results: Path) -> list[dict[str, Any]]:
@@ -301,23 +286,3 @@ def write(document: Path, generated: str) -> None:
         if sections.get(title) == NOT_RECORDED and body != NOT_RECORDED:
             sections[title] = KEPT + body.removeprefix(KEPT)
     record("bench", "\n\n".join(f"### {title}\n\n{body}" for title, body in sections.items()), document)
-
-
-def draw(document: Path, file: Path) -> None:
-    """Draw the README's chart from the document's tables, since rows are not committed. Raises BenchError if one is missing."""
-    sections = _sections(recorded("bench", document))
-
-    def find(part: str, pattern: str) -> str:
-        if (found := re.search(pattern, sections.get(TABLES[part][0], ""))) is None:
-            raise BenchError(f"the chart needs a run of `{part}` with the systems keelfs, keelfs3 and juicefs")
-        return found[1]
-
-    def measured(system: str, part: str, goal: str) -> float:
-        return float(find(part, rf"\| {system} / juicefs: {goal} \|.* ([\d.]+) \| \S+ \|\n"))
-
-    series = {
-        name: {label: measured(system, part, goal) for label, part, goal in CHART}
-        for name, system in (("one metadata server", "keelfs"), ("three, replicated", "keelfs3"))
-    }
-    versions = ", ".join(sorted({find(part, r"JuiceFS ([\d.]+);") for _, part, _ in CHART}))
-    charts.draw_ratios(file, f"Speed of KeelFS relative to JuiceFS {versions} on Redis (more is better)", series)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import uvloop
 
@@ -49,10 +49,14 @@ _PAGE: Final = listing_pages.ENTRIES_MIN - 1
 _SLICE_BYTES: Final = 1 << 20
 _SWEPT: Final = "removed trees and expired trash were deleted"  # metaserver/background/sweeper.py
 _SWEEP_MAX_S: Final = 600.0
+HEAD: Final = "| what | µs | compared with, µs | ratio | goal |\n|---|---|---|---|---|"
+
+T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """`margin`: of the ratio, with about 95% confidence. `goal`: the highest ratio that meets it."""
+    """`margin`: of the ratio, with about 95% confidence. `goal`: the highest ratio of times that meets it, or the lowest
+    `of_speeds`; 0 = none."""
 
     what: str
     own_s: float
@@ -60,27 +64,41 @@ class Row(NamedTuple):
     ratio: float
     margin: float
     goal: float
+    of_speeds: bool = False
+
+    @property
+    def is_missed(self) -> bool:
+        return self.ratio < self.goal if self.of_speeds else self.ratio > self.goal
 
     def __str__(self) -> str:
-        mark, margin = "**" * (self.ratio > self.goal), f" ± {self.margin:.2f}" * bool(self.margin)
+        mark, margin = "**" * self.is_missed, f" ± {self.margin:.2f}" * bool(self.margin)
         times = f"{self.own_s * 1e6:,.0f} | {self.base_s * 1e6:,.0f}"
-        return f"| {self.what} | {times} | {mark}{self.ratio:.2f}{mark}{margin} | {self.goal:g} |"
+        goal = f"{'≥' if self.of_speeds else '≤'} {self.goal:g}" if self.goal else "-"
+        return f"| {self.what} | {times} | {mark}{self.ratio:.2f}{mark}{margin} | {goal} |"
 
 
-def compared(what: str, own_s: Sequence[float], base_s: Sequence[float], goal: float) -> Row:
-    ratios = [own / base for own, base in zip(own_s, base_s, strict=True)]
+def compared(what: str, own_s: Sequence[float], base_s: Sequence[float], goal: float, *, of_speeds: bool = False) -> Row:
+    ratios = [base / own if of_speeds else own / base for own, base in zip(own_s, base_s, strict=True)]
     low, median, high = statistics.quantiles(ratios)
     margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot
-    return Row(what, statistics.median(own_s), statistics.median(base_s), median, margin, goal)
+    return Row(what, statistics.median(own_s), statistics.median(base_s), median, margin, goal, of_speeds)
 
 
-def in_turns(rounds: int, *measures: Callable[[], float]) -> list[list[float]]:
+def in_turns(rounds: int, *measures: Callable[[], T]) -> list[list[T]]:
     """The results of each measure. Each round has another order, and one more round warms up."""
-    found: list[list[float]] = [[] for _ in measures]
+    found: list[list[T]] = [[] for _ in measures]
     for order in itertools.islice(itertools.cycle(itertools.permutations(range(len(measures)))), rounds + 1):
         for at in order:
             found[at].append(measures[at]())
     return [results[1:] for results in found]
+
+
+def checked_out(stack: ExitStack, commit: str) -> Path:
+    """The files of a commit, until `stack` ends. Raises BenchError."""
+    checkout = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+    run(["git", "-C", str(HERE), "archive", f"--output={checkout}/old.tar", commit])
+    run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
+    return checkout
 
 
 class Node:
@@ -190,10 +208,7 @@ def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
 
 
 def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
-    checkout = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-    run(["git", "-C", str(HERE), "archive", f"--output={checkout}/old.tar", options.before])
-    run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
-    before, without, aged = Node(stack, checkout=checkout), Node(stack), Node(stack)
+    before, without, aged = Node(stack, checkout=checked_out(stack, options.before)), Node(stack), Node(stack)
     aged.age(options.snapshots, options.batch)
     # If the volume's newest snapshot is of another directory, the server must search the directories above each change.
     elsewhere = ino_of(aged.session.do("mkdir", parent=aged.root, name=b"elsewhere", mode=0o755))
@@ -279,8 +294,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if unknown := {*options.only} - {*PARTS}:
         parser.error(f"there is no part {unknown.pop()}")
     configure_logs("warning", "console", None)
-    head, rows = "| what | µs | compared with, µs | ratio | goal, at most |\n|---|---|---|---|---|", []
-    print(head)
+    rows = []
+    print(HEAD)
     try:
         for name in options.only or PARTS:
             with ExitStack() as stack:
@@ -291,8 +306,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     if options.record:
-        record("snapshots", "\n".join([head, *map(str, rows), "", f"{options.rounds} rounds, {os.cpu_count()} cores."]))
-    return int(any(row.ratio > row.goal for row in rows))
+        record("snapshots", "\n".join([HEAD, *map(str, rows), "", f"{options.rounds} rounds, {os.cpu_count()} cores."]))
+    return int(any(row.is_missed for row in rows))
 
 
 if __name__ == "__main__":

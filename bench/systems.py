@@ -22,12 +22,13 @@ import subprocess
 import sys
 import zipfile
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest import mock
 
-from bench.nodes import ThreeNodes
+from bench.nodes import LEADER, ThreeNodes
 from bench.processes import with_descendants
 from bench.programs import BenchError, answers, run, spawn, stop, wait_until
 from keelfs.admin.node import local_plan
@@ -48,6 +49,7 @@ class Setup(NamedTuple):
     juicefs: str = ""  # the program, if JuiceFS is compared
     version: str = ""  # of that program
     s3: bool = False
+    checkout: Path = Path(__file__).resolve().parents[1]  # whose code KeelFS runs
 
     @property
     def trash_days(self) -> int:
@@ -110,6 +112,16 @@ class System(ABC):
     def stop(self) -> None:
         self._started.close()
 
+    @contextlib.contextmanager
+    def scope(self) -> Iterator[None]:
+        """Mounts that are added in this block end with it, and so do their caches."""
+        outer = self._started, [*self._pids], [*self._mounts]
+        try:
+            with contextlib.ExitStack() as self._started:
+                yield
+        finally:
+            self._started, self._pids, self._mounts = outer
+
     def pids(self) -> list[int]:
         """The system's own processes, for CPU accounting. The S3 server is not among them."""
         return self._pids
@@ -140,6 +152,7 @@ class System(ABC):
 
     def _mount(self, path: Path, command: list[str]) -> None:
         path.mkdir(exist_ok=True)
+        self._started.callback(shutil.rmtree, f"{path}.cache", ignore_errors=True)
         child = self._spawn(path.name, [*command, str(path)], path.is_mount)
         self._started.callback(run, ["umount", "-l", str(path)])
         self._pids += with_descendants(child.pid)  # a current JuiceFS serves from a child process
@@ -166,14 +179,22 @@ class Passthrough(System):
 
 
 class KeelFS(System):
-    _url = ""
+    _address = ""
 
     def _start(self) -> None:
-        self._url = f"keel://{self._start_servers()}/bench"
-        store = f"s3://bench?endpoint=http://{self._s3}" if self._s3 else f"file://{self.home}/objects"
-        with asked(self._url, "") as client:
-            create_volume(client, "bench", {"store": store, "trash_days": self._setup.trash_days, "backup_interval_s": 0})
+        with mock.patch.dict(os.environ, PYTHONPATH=str(self._setup.checkout)):
+            self._address = self._start_servers()
+        self.add_volume("bench")
         self.add_mount(self.mount.name)
+
+    def url(self, where: str) -> str:
+        """`where`: a volume, or a path that begins with one."""
+        return f"keel://{self._address}/{where}"
+
+    def add_volume(self, name: str) -> None:
+        store = f"s3://bench?endpoint=http://{self._s3}" if self._s3 else f"file://{self.home}/objects"
+        with asked(self.url(name), "") as client:
+            create_volume(client, name, {"store": store, "trash_days": self._setup.trash_days, "backup_interval_s": 0})
 
     def _start_servers(self) -> str:
         """Returns the leader's address."""
@@ -183,21 +204,24 @@ class KeelFS(System):
         self._pids += server.pids()
         return server.plan.authority
 
-    def add_mount(self, name: str, *options: str) -> Path:
-        """Mount the volume until the system stops."""
+    def add_mount(self, name: str, *options: str, where: str = "bench") -> Path:
+        """Mount until the system stops, or its `scope` ends."""
         path = self.home / name
-        self._mount(path, [sys.executable, "-m", "keelfs", "mount", "--cache-dir", f"{path}.cache", *options, self._url])
+        keelfs = ["env", f"PYTHONPATH={self._setup.checkout}", sys.executable, "-P", "-m", "keelfs"]
+        self._mount(path, [*keelfs, "mount", "--cache-dir", f"{path}.cache", *options, self.url(where)])
         return path
 
 
 class KeelFS3(KeelFS):
     operations = 6000
+    leader_pid = 0
 
     def _start_servers(self) -> str:
         nodes = ThreeNodes(self.home)
         self._started.callback(nodes.stop)
         nodes.start()
         self._pids += nodes.pids().values()
+        self.leader_pid = nodes.pids()[LEADER]
         return nodes.address()
 
 
@@ -235,19 +259,26 @@ class JuiceFS(System):
         """`appendfsync`: Redis's setting for when it makes its log durable."""
         super().__init__(name, setup)
         self._appendfsync = appendfsync
+        self._meta = ""
 
     def _start(self) -> None:
-        program, meta, days = self._setup.juicefs, f"redis://127.0.0.1:{self._redis()}/1", self._setup.trash_days
+        self._meta, days = f"redis://127.0.0.1:{self._redis()}/1", self._setup.trash_days
         store = ["--storage", "file", "--bucket", f"{self.home}/objects/"]
         if self._s3:
             store = ["--storage", "minio", "--bucket", f"http://{self._s3}/bench", "--access-key", "b", "--secret-key", "b"]
-        run([program, "format", *store, *(["--trash-days", str(days)] if days else []), meta, "bench"])
+        run([self._setup.juicefs, "format", *store, *(["--trash-days", str(days)] if days else []), self._meta, "bench"])
+        self.add_mount(self.mount.name)
+
+    def add_mount(self, name: str) -> Path:
+        """Mount until the system stops, or its `scope` ends."""
+        path, days = self.home / name, self._setup.trash_days
         quiet = ["--no-usage-report", "--no-syslog", "--metrics", "127.0.0.1:0", *(["--backup-meta", "0"] if days else [])]
-        cache = ["--cache-dir", f"{self.home}/cache", "--cache-size", "4096", "--free-space-ratio", "0.01"]
-        self._mount(self.mount, [program, "mount", *quiet, *cache, meta])
+        cache = ["--cache-dir", f"{path}.cache", "--cache-size", "4096", "--free-space-ratio", "0.01"]
+        self._mount(path, [self._setup.juicefs, "mount", *quiet, *cache, self._meta])
         for pid in self._pids:  # it gives itself nice -19 as root; all run at equal priority here
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), 0)
+        return path
 
     def _redis(self) -> int:
         (port,) = free_ports(1, 1)

@@ -22,7 +22,7 @@ from bench.programs import BenchError
 
 NO_JUICEFS: Final = "none"
 _FILES: Final = 50_000
-_FOLDERS: Final = 48
+FOLDERS: Final = 48
 _PROCESSES: Final = 8
 #: JuiceFS fetches each file by itself, so its cold rate is steady. All files would take three minutes.
 _JUICEFS_COLD_FILES: Final = 5000
@@ -32,13 +32,13 @@ _EPOCHS: Final = {"cold": 5, "second epoch": 3}  # and their goals
 
 def _sample(root: Path, number: int) -> tuple[str, bytes]:
     """Its path and contents: 8 to 24 KiB."""
-    return f"{root}/class{number % _FOLDERS}/{number}.jpg", jobs.contents(number * 97, 8192 + number * 7919 % 16384).tobytes()
+    return f"{root}/class{number % FOLDERS}/{number}.jpg", jobs.contents(number * 97, 8192 + number * 7919 % 16384).tobytes()
 
 
-def _write(root: Path, folders: Iterable[int], count: int) -> None:
+def write(root: Path, folders: Iterable[int], count: int) -> None:
     for folder in folders:
         (root / f"class{folder}").mkdir()
-        for number in range(folder, count, _FOLDERS):
+        for number in range(folder, count, FOLDERS):
             path, data = _sample(root, number)
             with open(path, "wb", buffering=0) as file:
                 file.write(data)
@@ -47,7 +47,7 @@ def _write(root: Path, folders: Iterable[int], count: int) -> None:
     os.close(fd)
 
 
-def _read(root: Path, numbers: Iterable[int]) -> None:
+def read(root: Path, numbers: Iterable[int]) -> None:
     for number in numbers:
         path, data = _sample(root, number)
         with open(path, "rb", buffering=0) as file:
@@ -60,13 +60,13 @@ def _epochs(site: Site, system: str, mount: Callable[[Sequence[str]], list[Path]
     with site.scope():
         (root,) = mount([STORE])
         site.timed(
-            f"{system}, write", [partial(_write, root, range(at, _FOLDERS, _PROCESSES), count) for at in range(_PROCESSES)]
+            f"{system}, write", [partial(write, root, range(at, FOLDERS, _PROCESSES), count) for at in range(_PROCESSES)]
         )
     with site.scope():
         (root,) = mount(site.hosts[:1])
 
         def rate(label: str, numbers: list[int], readers: int = _PROCESSES) -> float:
-            work = [partial(_read, root, numbers[at::readers]) for at in range(readers)]
+            work = [partial(read, root, numbers[at::readers]) for at in range(readers)]
             return len(numbers) / site.timed(f"{system}, {label}", work).seconds
 
         first, second = (random.Random(epoch).sample(range(count), count) for epoch in _EPOCHS)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from xml.etree import ElementTree
-
 import pytest
 
 from bench import profile, recording, report
-from bench.programs import BenchError
 
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 
@@ -120,19 +117,3 @@ def test_samples_count_for_the_innermost_stage():
         "main (keelfs/cli/main.py:1) 1\n"
     )
     assert profile.samples_by_stage(raw) == {"state machine": 6, "log": 3, "interpreter and loops": 1}
-
-
-def test_the_chart_in_the_readme_shows_the_recorded_tables(tmp_path):
-    def words(file):
-        return [text.text for text in ElementTree.parse(file).iterfind(".//{*}text")]
-
-    report.draw(recording.DOCUMENT, tmp_path / "speed.svg")
-    assert words(tmp_path / "speed.svg") == words(recording.DOCUMENT.parent / "images" / "speed.svg")
-
-
-def test_no_chart_is_drawn_from_half_a_run(tmp_path):
-    document = tmp_path / "benchmarks.md"
-    document.write_text(BEGIN + END)
-    report.write(document, report.render([metadata("keelfs", 0, 1.0)]))
-    with pytest.raises(BenchError, match="needs a run of `metadata`"):
-        report.draw(document, tmp_path / "speed.svg")

@@ -1,0 +1,42 @@
+"""The benchmark of small files, and the README's chart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from bench import recording, report, small_files
+from bench.programs import BenchError
+
+
+def words(chart: Path) -> list[str | None]:
+    return [text.text for text in ElementTree.parse(chart).iterfind(".//{*}text")]
+
+
+@pytest.mark.soak
+def test_a_tiny_run_measures_every_row_and_gives_a_chart(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    small_files.main(["--scale=0.01", "--rounds=2", "--before=HEAD"])
+    said = capsys.readouterr()
+    assert "bench:" not in said.err
+    assert said.out.count("\n| ") == 27
+    small_files.draw(said.out, tmp_path / "speed.svg")
+    assert {"default", "-o dirsync", "rename, 16 threads"} < {*words(tmp_path / "speed.svg")}
+
+
+def test_a_speed_misses_its_goal_from_below() -> None:
+    slow, fast = (small_files.faster("work", [own_s] * 2, [6e-6] * 2, 2.5) for own_s in (3e-6, 2e-6))
+    assert (str(slow), str(fast)) == ("| work | 3 | 6 | **2.00** | ≥ 2.5 |", "| work | 2 | 6 | 3.00 | ≥ 2.5 |")
+
+
+def test_the_chart_in_the_readme_shows_the_recorded_table(tmp_path: Path) -> None:
+    if (table := recording.recorded(small_files.TABLE)) == report.NOT_RECORDED:
+        pytest.skip("run python -m bench.small_files --record")
+    small_files.draw(table, tmp_path / "speed.svg")
+    assert words(tmp_path / "speed.svg") == words(small_files.CHART)
+
+
+def test_no_chart_is_drawn_from_half_a_run(tmp_path: Path) -> None:
+    with pytest.raises(BenchError, match="needs a run of the part `changes`"):
+        small_files.draw("Origin of JuiceFS 1.4.2: not stated.", tmp_path / "speed.svg")
