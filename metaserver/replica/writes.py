@@ -321,6 +321,8 @@ class Writes:
 
     def _submit_entries(self) -> None:
         """Submit the next operations, one entry for each volume, and have them synced together."""
+        if not (self._queue or self._deferred):  # as after most flushes of a replicator that syncs in its thread
+            return
         if self._ended or self._replicator.busy or len(self._in_progress) >= self._entries_in_progress:
             return
         self._walks = {number: walks for number, walks in self._walks.items() if number in self._in_progress}

@@ -1,6 +1,6 @@
 """The file system operations that `raft` needs, as one small protocol, and their real implementation.
 
-A write is durable when `write_durable` returns; there is no other kind of write, so no caller can forget a sync. Names are
+A write is durable when its call returns; there is no other kind of write, so no caller can forget a sync. Names are
 durable after `sync_directory`. Errors are OSError with the kernel's errno. Tests implement the protocol with a disk that tears
 writes, fills up, loses names or fails a sync.
 
@@ -17,6 +17,9 @@ from typing import Protocol
 from keelfs.base.directory_syncs import make_directory, sync_directory
 
 _FLAG_UNSUPPORTED = frozenset((errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS))
+#: Linux caches a file in folios as large as the writes that have filled them, and every later write and sync walks a whole
+#: folio. A durable write of 100 bytes took 178 µs of CPU after one write of 4 MiB, and 116 after pieces of this size.
+_ZEROS = bytes(64 << 10)
 
 
 class Disk(Protocol):
@@ -46,6 +49,9 @@ class Disk(Protocol):
 
     def write_durable(self, fd: int, data: bytes, offset: int) -> None:
         """Write, and return when the data survives a power loss. After an error any part may have been written."""
+
+    def write_zeros(self, fd: int, count: int, offset: int) -> None:
+        """As `write_durable`, for space that small writes will overwrite."""
 
     def rename(self, source: str, target: str) -> None: ...
 
@@ -128,6 +134,12 @@ class RealDisk:
                 return
         while done < len(data):
             done += os.pwrite(fd, memoryview(data)[done:], offset + done)
+        os.fdatasync(fd)
+
+    def write_zeros(self, fd: int, count: int, offset: int) -> None:
+        end = offset + count
+        while offset < end:
+            offset += os.pwrite(fd, _ZEROS[: end - offset], offset)
         os.fdatasync(fd)
 
     def rename(self, source: str, target: str) -> None:

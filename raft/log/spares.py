@@ -125,7 +125,7 @@ class SparePool:
         """Create a file with its space reserved and written, for a new log. Raises OSError."""
         with self._lock:
             spare = self._create(size)
-        self._disk.write_durable(spare.fd, bytes(size), 0)
+        self._disk.write_zeros(spare.fd, size, 0)
         return spare
 
     def _adopt(self, path: str) -> None:
@@ -172,7 +172,7 @@ class SparePool:
                 return False
             count = min(_ZERO_STEP, spare.size - self._zeroed_to)
             try:
-                self._disk.write_durable(spare.fd, bytes(count), self._zeroed_to)
+                self._disk.write_zeros(spare.fd, count, self._zeroed_to)
             except OSError as error:
                 log.warning("the next log segment could not be prepared: %s", error)
                 return False

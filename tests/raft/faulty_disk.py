@@ -171,6 +171,9 @@ class FaultyDisk:
         file.dirty.difference_update(sectors)
         self.writes.append((path, offset, len(data)))
 
+    def write_zeros(self, fd: int, count: int, offset: int) -> None:
+        self.write_durable(fd, bytes(count), offset)
+
     def rename(self, source: str, target: str) -> None:
         self._change_name()
         self.names[target] = self.names.pop(source)

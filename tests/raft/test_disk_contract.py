@@ -38,6 +38,14 @@ def test_files_hold_what_was_written_and_zeros_between(disk: Disk, directory: st
     disk.close(fd)
 
 
+def test_zeros_replace_exactly_their_range(disk: Disk, directory: str) -> None:
+    fd = disk.open(f"{directory}/x", create=True)
+    disk.write_durable(fd, b"x" * 70_005, 0)
+    disk.write_zeros(fd, 70_000, 3)
+    assert disk.read(fd, 80_000, 0) == b"xxx" + bytes(70_000) + b"xx"
+    disk.close(fd)
+
+
 def test_names_can_be_listed_renamed_and_removed(disk: Disk, directory: str) -> None:
     disk.close(disk.open(f"{directory}/x", create=True))
     fd = disk.open(f"{directory}/y", create=True)
