@@ -222,7 +222,9 @@ def draw(table: str, file: Path) -> None:
     }
     if not series[_DEFAULT] or (version := re.search(r"Origin of JuiceFS ([\d.]+):", table)) is None:
         raise BenchError("the chart needs a run of the part `changes`")
-    charts.draw_ratios(file, f"Speed of KeelFS on three nodes relative to JuiceFS {version[1]} on Redis (more is better)", series)
+    charts.draw_ratios(
+        file, f"Speed of KeelFS on three nodes relative to JuiceFS {version[1]} on Redis (more is better)", series
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bench import profile, recording, report
+from bench import profile, report
 
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 
