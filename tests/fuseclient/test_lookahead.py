@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -135,3 +136,15 @@ def test_unread_files_and_a_pause_end_the_lookahead(monkeypatch: pytest.MonkeyPa
     ahead.take(unlisted)
     assert ahead.has_room
     assert not ahead.is_paid
+
+
+async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, counts = both.one, count_requests(both.one, monkeypatch)
+    monkeypatch.setattr(one.meta, "attachment", replace(one.meta.attachment, snapshot=1))
+    service, source, _, settings = one.fs.cache.data.for_warming()
+    blocks, found = Blocks(service, source, settings, one.fs), {}
+    for ino in [await both.two.ino(f"d/{number}") for number in range(FILES)]:
+        found[ino] = await blocks.in_bulk(ino, 0, 1 << 20)
+        await until(lambda: not one.fs.listings._walks)
+    assert counts["read_slices"] == FIRST
+    assert found == {ino: await blocks.of(ino, 0) for ino in found}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import signal
 import subprocess
@@ -111,10 +110,15 @@ def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: C
 
 @pytest.mark.soak
 def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
-    top = cluster.mount("warm", "--cache-group", "alone", url=publish(cluster, "third"))
-    assert json.loads(cluster.keelfs("warmup", top, "--json").stdout)
-    with stopped(cluster.server.pid), ThreadPoolExecutor(1) as pool:
-        assert pool.submit((top / "sub/packed").read_bytes).result(20) == FILES["sub/packed"]
+    data, contents = cluster.mountpoint / "third", FILES["sub/packed"]
+    data.mkdir()
+    for number in range(50):
+        (data / str(number)).write_bytes(contents)
+    cluster.keelfs("snapshot", "create", data, "v1")
+    top = cluster.mount("warm", "--cache-group", "alone", url=f"{cluster.url}/third@v1")
+    cluster.keelfs("warmup", top)
+    with ThreadPoolExecutor(1) as pool, stopped(cluster.server.pid):
+        assert pool.submit(lambda: {one.read_bytes() for one in top.iterdir()}).result(20) == {contents}
 
 
 @pytest.mark.soak

@@ -43,6 +43,17 @@ class Blocks:
         chunk, pos = divmod(offset, CHUNK_BYTES)
         return self._blocks(await self._map(ino, chunk), ino, chunk, pos, length)
 
+    async def in_bulk(self, ino: int, offset: int, length: int) -> list[WarmupBlock]:
+        """The same, but on a mount of a snapshot listings bring the maps of small files. Such a map may be outdated."""
+        files = self._files
+        if files is not None and not offset and files.cache.meta.attachment.snapshot:
+            tick = files.cache.attrs.tick
+            attr = files.cache.attrs.get(ino) or await files.attributes.ask_server(ino)
+            if (first := files.listings.first_read(attr)) is not None:
+                files.cache.learn_map(attr, first, tick)
+                return self._blocks(first, ino, 0, 0, length)
+        return await self.of(ino, offset, length)
+
     def known(self, ino: int) -> list[WarmupBlock] | None:
         """The blocks of a file's first chunk, if that takes no request."""
         first = None if self._files is None else self._files.listings.known_map(ino)

@@ -36,7 +36,8 @@ class _Warmer(abc.ABC):
         """Raises FsError."""
         missed = ""
         while True:
-            blocks = await self._blocks.of(ino, offset, PIECE_BYTES)
+            find = self._blocks.in_bulk if action in (Action.FETCH, Action.GROUP_FETCH) and not missed else self._blocks.of
+            blocks = await find(ino, offset, PIECE_BYTES)
             try:
                 return (await self._actions[action](blocks))._replace(stored=_bytes(blocks))
             except ObjectMissing as missing:  # as for a reader: the file may have other blocks by now
