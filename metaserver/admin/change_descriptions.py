@@ -85,7 +85,7 @@ class Describer:
         for at, (kind, op) in enumerate(operations):
             errno = record.errnos[at] if at < len(record.errnos) else 0
             number = record.numbers[at] if at < len(record.numbers) else 0
-            is_batch = kind == "create_files"
+            is_batch = kind == "create_files" and bool(op.files)
             unchanged = at in same and (is_batch or _is_about_inode(op))
             is_shown = not (self._wanted.done and (errno or unchanged or kind in _HOUSEKEEPING))
             for part in _parts(op) if is_batch and not (errno or unchanged) else [_Part(kind, op, number)]:

@@ -88,7 +88,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "open to append": pb.Open(ino=file, flags=os.O_WRONLY | os.O_APPEND),
         "create": pb.Create(parent=top, name=b"new", mode=0o644),
         "create an existing name": pb.Create(parent=top, name=b"file"),
-        "create files": pb.CreateFiles(files=[pb.NewFile(parent=one, name=b"new", ino=1) for one in (own.top, top)]),
+        "create files": pb.CreateFiles(files=[pb.NewFile(parent=top, name=b"new")]),
         "mkdir": pb.MkDir(parent=top, name=b"new"),
         "mknod": pb.MkNod(parent=top, name=b"new", mode=0o010644),
         "symlink": pb.SymLink(parent=top, name=b"new", target=b"t"),

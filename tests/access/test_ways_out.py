@@ -417,6 +417,22 @@ async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
         assert not (await eve.ask(ways["append"])).errno
 
 
+async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER)
+    closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
+    async with scene.eve() as eve:
+        ino, number = [(await eve.ask(pb.LeaseIds(kind=kind, count=1))).first for kind in (1, 2)]
+        file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
+        refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
+        for fields, code in refused:
+            assert (await eve.ask(pb.CreateFiles(files=[file | fields]))).errno == code
+        assert (await eve.ask(pb.CreateFiles(files=[file, file | {"parent": scene.other.top}]))).errno == errno.ENOENT
+        assert (await eve.ask(pb.CreateFiles(files=[file]), at_ns=1)).errno == errno.EINVAL  # she never had a lease
+        assert not (await eve.ask(pb.CreateFiles(files=[file | {"data": pb.NewSlice(slice=number, size=1, len=1)}]))).errno
+    made = reads.getattr(scene.site.server.store, ino)
+    assert (made.uid, made.gid, made.mode) == (1000, 100, 0o100755)
+
+
 async def test_what_its_user_may_not_read(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     top, file = scene.own.top, scene.own.file
