@@ -310,6 +310,12 @@ def _clone(w: Inputs) -> Iterator[None]:
     w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone", cred={"enforce": True})
 
 
+def _readdir(w: Inputs) -> Iterator[None]:
+    yield
+    for first_chunks in (False, True):
+        w.tenant.do("readdir", ino=w.wide, limit=4096, packed_limit=4096, attrs=True, first_chunks=first_chunks, cred=CRED)
+
+
 def _snapshots(w: Inputs) -> Iterator[None]:
     """As many as a directory may have, at the greatest depth."""
     create = {"ino": w.bottom, "cred": CRED}
@@ -413,7 +419,7 @@ WORST: Final[dict[str, Row]] = {
     "readlink": _once(
         "readlink", lambda w: {"ino": ino_of(w.tenant.do("symlink", parent=w.bottom, name=w.name(), target=b"x" * 4095))}
     ),
-    "readdir": _once("readdir", lambda w: {"ino": w.wide, "limit": 4096, "packed_limit": 4096, "attrs": True, "cred": CRED}),
+    "readdir": _readdir,
     "resolve": _once("resolve", _resolve),
     "reserve_room": _each("reserve_room", lambda _, ino: {"ino": ino, "least": 1, "wanted": 1 << 20}),
     "create": _creating("create", mode=0o644),

@@ -179,6 +179,7 @@ def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
 
 def _readdir(guard: Guard, m: pb.ReadDir) -> None:
     m.attrs = m.attrs and guard.subtree.may_enter(m.ino)
+    m.first_chunks = m.first_chunks and not guard.grant.users  # the ACLs of a whole page could take too long to check
 
 
 def _open(guard: Guard, m: pb.Open) -> None:

@@ -17,7 +17,6 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.model import Inode
 from keelfs.core.snapshots import namespace
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.store.overlay import GROUP_BYTES
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, packed_entries
@@ -158,10 +157,8 @@ class ListingPages:
         response.eof = pages[-1].eof
         return [ino for one in pages for ino in one.linked], sum([len(one.packed) for one in pages])
 
-    def answer_with_chunks(
-        self, response: meta_pb2.Response, key: PageKey, hidden_among: _Hidden, guard: Guard | None
-    ) -> tuple[list[int], int]:
-        """Like `answer`, with `first_chunk` for the small files that the session may open. Such pages are not kept."""
+    def answer_with_chunks(self, response: meta_pb2.Response, key: PageKey, hidden_among: _Hidden) -> tuple[list[int], int]:
+        """Like `answer`, with `first_chunk` for small files. The session must be allowed to read all of them. Keeps no page."""
         page, _, hidden = self._read(key, hidden_among)
         ino, chunks, size = key.ino, dict[int, bytes](), 0
         # A file with several names may be under the lease of another directory.
@@ -173,9 +170,8 @@ class ListingPages:
                 count = next(at for at, one in enumerate(page.entries) if one.inode is file)
                 page = page._replace(entries=page.entries[:count], eof=False)
                 break
-            if guard is None or guard.may_read(file):
-                chunks[file.ino] = chunk = _first_chunk(self._txn, file)
-                size += len(chunk)
+            chunks[file.ino] = chunk = _first_chunk(self._txn, file)
+            size += len(chunk)
         response.eof = page.eof
         return _add_entries(response, page, hidden, chunks), size + sum([len(one.name) + _ENTRY_BYTES for one in page.entries])
 

@@ -193,7 +193,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     hidden_among = partial(query.lessor.table.hidden_among, session.id)
     if m.first_chunks and m.attrs:
         key = key._replace(limit=min(limit, _FIRST_CHUNKS_MAX if is_live(ino) else _SNAPSHOT_FIRST_CHUNKS_MAX))
-        linked, size = query.pages.answer_with_chunks(response, key, hidden_among, stream.guard)
+        linked, size = query.pages.answer_with_chunks(response, key, hidden_among)
     else:
         linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)
     for one in linked:

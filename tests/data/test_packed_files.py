@@ -110,7 +110,17 @@ async def test_one_file_of_a_pack_is_read_by_range(world: World, size: int) -> N
 async def test_a_reader_of_many_files_gets_the_whole_pack(world: World) -> None:
     await world.pack(FILES, BLOCK // len(FILES))
     await world.checked_sizes()
-    assert [length is None for _, _, length in world.store.gets] == [False] * 4 + [True]
+    assert [length is None for _, _, length in world.store.gets] == [False] * 2 + [True]
+
+
+async def test_a_reader_of_several_packs_in_turn_gets_each_at_its_fourth_file(world: World) -> None:
+    for files in (FILES[:4], FILES[4:8]):
+        await world.pack(files, BLOCK // 4)
+    wholes = []
+    for at in (0, 4, 1, 5, 2, 6, 3, 7):
+        assert await world.read(INO + at) == world.contents[INO + at]
+        wholes.append(sum(length is None for _, _, length in world.store.gets))
+    assert wholes == [0] * 6 + [1, 2]
 
 
 async def test_damage_in_a_pack_spares_the_files_in_other_segments(world: World) -> None:

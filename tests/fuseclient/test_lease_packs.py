@@ -45,6 +45,18 @@ async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
         assert await both.two.read(f"d/{n}") == DATA[n:]
 
 
+async def test_a_second_file_of_a_pack_brings_the_others(both: Scene) -> None:
+    for n in range(8):
+        await both.one.write(f"d/{n}", DATA * 6)
+    await both.one.sync()
+    assert await both.two.read("d/0") == DATA * 6
+    assert all(length is not None or offset for _, offset, length in both.store.gets)
+    assert await both.two.read("d/7") == DATA * 6
+    both.store.gets.clear()
+    assert await both.two.read("d/4") == DATA * 6
+    assert not both.store.gets
+
+
 @pytest.mark.parametrize("how", ["written", "committed before the close", "copied"])
 async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, how: str) -> None:
     """So the file survives a kill -9 of the mount. The pack of an earlier small file holds the journal back."""

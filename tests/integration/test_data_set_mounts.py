@@ -109,6 +109,20 @@ def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: C
 
 
 @pytest.mark.soak
+def test_the_first_epoch_gets_the_files_of_a_directory_together(cluster: Cluster) -> None:
+    data, contents = cluster.mountpoint / "ahead", {str(number): b"%d" % number * 300 * number for number in range(1, 30)}
+    data.mkdir()
+    for name, one in contents.items():
+        (data / name).write_bytes(one)
+    cluster.keelfs("snapshot", "create", data, "v1")
+    top = cluster.mount("cold", url=f"{cluster.url}/ahead@v1")
+    assert [(top / name).read_bytes() for name in "123456"] == [contents[name] for name in "123456"]
+    assert len(os.listdir(top)) == len(contents)
+    with stopped(cluster.server.pid), ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lambda: {name: (top / name).read_bytes() for name in contents}).result(20) == contents
+
+
+@pytest.mark.soak
 def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
     data, contents = cluster.mountpoint / "third", FILES["sub/packed"]
     data.mkdir()

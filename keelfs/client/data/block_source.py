@@ -163,8 +163,10 @@ class BlockSource:
         if packed is None or not unit:
             return needed.widened(unit or SEGMENT_BYTES, ref.size)
         # The rest of a pack belongs to other files, which are perhaps never read.
-        self._recent_packs.append(ref)
-        if self._recent_packs.count(ref) > _PACK_RANGED_MAX:
+        recent = self._recent_packs
+        is_again = bool(recent) and recent[-1] == ref  # programs that read a tree stay near the files that they have read
+        recent.append(ref)
+        if is_again or recent.count(ref) > _PACK_RANGED_MAX:
             return Span(0, ref.size)
         return Span(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
 
