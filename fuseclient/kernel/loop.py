@@ -468,6 +468,8 @@ class KernelDriver:
     def _begin(self, agreed: Negotiated) -> None:
         self.agreed = agreed
         self._routes = routes(agreed.flags)
+        # Older kernels keep names after a lost connection, and some keep a listing although OPENDIR tells them not to.
+        self._port.follows_lease = self._port.caches_listings = agreed.has_epoch
         if self._meter is not None:
             self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))].at_once for opcode in self._routes}
         self._notifier.start(agreed)

@@ -79,6 +79,11 @@ class Negotiated(NamedTuple):
     def has(self, flag: InitFlag) -> bool:
         return bool(self.flags & flag)
 
+    @property
+    def has_epoch(self) -> bool:
+        """Whether one notification can expire all names (Linux 6.16)."""
+        return self.minor >= 44
+
 
 def needs_another_round(init: Init) -> bool:
     """Whether the kernel has a later major version, and will send INIT again with ours."""

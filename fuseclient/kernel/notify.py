@@ -42,7 +42,6 @@ from keelfs.protos.lease_times import CACHED_S
 ENTRIES_MAX: Final = 65_536
 #: How long an acknowledgement waits for names whose directory a request in the kernel holds.
 NAMES_S: Final = 0.0003
-_EPOCH_SINCE_MINOR: Final = 44
 _EVERYTHING: Final = "every name"
 _JOIN_S: Final = 1.0
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM, errno.EBADF))
@@ -167,7 +166,7 @@ class KernelNotifier:
         """Start writing, beginning with the messages queued so far."""
         # An expired name is looked up again and stays if it is the same file. Dropping a name would detach mounts below it.
         self._flags = p.EXPIRE_ONLY if agreed.has(InitFlag.HAS_EXPIRE_ONLY) else 0
-        self._has_epoch = agreed.minor >= _EPOCH_SINCE_MINOR
+        self._has_epoch = agreed.has_epoch
         self._started = True
         for key in self.names.queued:
             if isinstance(key, Name):

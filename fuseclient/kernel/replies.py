@@ -125,6 +125,8 @@ def _open_flags(file: Opened) -> int:
         flags |= p.FOPEN_DIRECT_IO | p.FOPEN_PARALLEL_DIRECT_WRITES
     if file.backing:
         flags |= p.FOPEN_PASSTHROUGH
+    if file.cache_listing:
+        flags |= p.FOPEN_CACHE_DIR
     return flags
 
 
@@ -152,22 +154,37 @@ class Replies:
 
     Attributes with set-id bits have a lifetime of 0: the kernel grants a program's privileges by its cached mode, and a write
     clears the bits without updating that cache. `set_id` collects the inodes for which such attributes were sent.
+
+    `lease_s` is added to every lifetime but 0. The attributes of directories do not get it: programs reach their working
+    directory without a name, so nothing would expire them after a lost connection or a takeover.
     """
 
-    def __init__(self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float) -> None:
-        entry, entry_nsec = split_seconds(entry_ttl_s)
-        attr, attr_nsec = split_seconds(attr_ttl_s)
-        negative, negative_nsec = split_seconds(negative_ttl_s)
+    def __init__(self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float, lease_s: int = 0) -> None:
+        self._ttls_s = (entry_ttl_s, attr_ttl_s, negative_ttl_s)
+        self._longer: dict[int, Replies] = {}
+        (entry, entry_nsec), (attr, attr_nsec), (negative, negative_nsec) = (
+            split_seconds(ttl_s and ttl_s + lease_s) for ttl_s in self._ttls_s
+        )
+        directory, directory_nsec = split_seconds(attr_ttl_s)
         # After the node id come the generation and the lifetimes. Inode numbers are never reused, so the generation is 0 except
         # for directories: a removed one may be restored from the trash, and the kernel would still treat it as removed.
-        self._lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[16:]
-        self._entry_rest: bytes = bytes(8) + self._lifetimes
+        self._lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, directory, entry_nsec, directory_nsec)[16:]
+        self._entry_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[8:]
         self._set_id_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, 0, entry_nsec, 0)[8:]
         self._attr_head: bytes = p.ATTR_OUT_HEAD.pack(attr, attr_nsec)
         self._statx_head: bytes = p.STATX_OUT_HEAD.pack(attr, attr_nsec)
         self._negative_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, negative, 0, negative_nsec, 0)[8:] + bytes(p.FUSE_ATTR.size)
         self._remembers_absence = bool(negative or negative_nsec)
         self.set_id: set[int] = set()
+
+    def longer(self, lease_s: int) -> Replies:
+        """The same replies while the lease lasts for so many seconds."""
+        found = self._longer.get(lease_s)
+        if found is None:
+            entry_s, attr_s, negative_s = self._ttls_s
+            found = Replies(entry_ttl_s=entry_s, attr_ttl_s=attr_s, negative_ttl_s=negative_s, lease_s=lease_s)
+            found.set_id, self._longer[lease_s] = self.set_id, found
+        return found
 
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw

@@ -48,8 +48,6 @@ Reply: TypeAlias = "bytes | list[Buffer]"
 class Port:
     """The parts of a mount that the routes use: its operations, its replies, and the inodes that the kernel references."""
 
-    __slots__ = ("nodes", "notifier", "operations", "pages", "programs", "replies", "root", "suid", "totals")
-
     def __init__(
         self,
         operations: Operations,
@@ -66,6 +64,7 @@ class Port:
         self.notifier = KernelNotifier(fd, knows=self.nodes.__contains__, nodeid=self.nodeid)
         self.pages = self.notifier.pages
         self.suid = suid
+        self.follows_lease = self.caches_listings = False  # set by the driver, if the kernel can
         self.totals = totals or Totals()
         self.programs = Programs()
         self.replies = replies.Replies(
@@ -75,6 +74,10 @@ class Port:
         )
         choices = {True: self.replies, False: self.doubtful().replies}
         self.notifier.on_caching = lambda allowed: setattr(self, "replies", choices[allowed])
+
+    def lasting(self) -> replies.Replies:
+        """The replies whose lifetimes end with the lease. So a frozen mount shows nothing old when others stop waiting."""
+        return self.replies.longer(int(self.operations.lease_left_s())) if self.follows_lease else self.replies
 
     def doubtful(self) -> Port:
         """The same port for an answer that was delayed: it may be out of date, so the kernel must not cache it."""
@@ -394,16 +397,16 @@ def _entry(port: Port, unique: int, r: Any, attr: Attr) -> Reply:
     if ino == port.root:
         return port.replies.entry(unique, p.ROOT_ID, attr)
     port.nodes.add(ino)
-    return port.replies.entry(unique, ino, attr)
+    return port.lasting().entry(unique, ino, attr)
 
 
 def _looked_up(port: Port, unique: int, r: Any, attr: Attr | None) -> Reply:
-    return port.replies.absent(unique) if attr is None else _entry(port, unique, r, attr)
+    return port.lasting().absent(unique) if attr is None else _entry(port, unique, r, attr)
 
 
 def _created(port: Port, unique: int, r: Any, value: tuple[Attr, Opened]) -> Reply:
     attr, file = value
-    reply = port.replies.created(unique, port.nodeid(attr.ino), attr, file)
+    reply = port.lasting().created(unique, port.nodeid(attr.ino), attr, file)
     port.nodes.add(attr.ino)
     return reply
 
@@ -411,7 +414,7 @@ def _created(port: Port, unique: int, r: Any, value: tuple[Attr, Opened]) -> Rep
 def _attr(port: Port, unique: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
-    return port.replies.attr(unique, attr)
+    return (port.lasting() if replies.is_file(attr) else port.replies).attr(unique, attr)
 
 
 def _changed(port: Port, unique: int, r: codec.SetAttr, attr: Attr) -> Reply:
@@ -451,6 +454,10 @@ def _written(port: Port, unique: int, r: codec.Write, size: int) -> Reply:
     return replies.written(unique, size)
 
 
+def _opened_directory(port: Port, unique: int, r: codec.Open, directory: Opened) -> Reply:
+    return replies.opened(unique, directory if port.caches_listings else Opened(directory.fh))
+
+
 def _listing(port: Port, unique: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     return replies.body(unique, replies.directory(items, r.size))
 
@@ -458,7 +465,7 @@ def _listing(port: Port, unique: int, r: codec.Read, items: Sequence[DirItem]) -
 def _listing_plus(port: Port, unique: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     if port.pages.busy:  # leave out attributes that must wait: a program that needs them causes a lookup
         items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
-    listing = port.replies.directory_plus(items, r.size)
+    listing = port.lasting().directory_plus(items, r.size)
     port.nodes.add_all(listing.referenced)
     return replies.body(unique, listing.body)
 
@@ -517,7 +524,7 @@ _TABLE: Final[tuple[tuple[Opcode, Call, Encode, OnSignal, Undo | None], ...]] = 
     (Opcode.LISTXATTR, _listxattr, _sized, _LEAVES, None),
     (Opcode.REMOVEXATTR, _removexattr, _done, _LINGERS, None),
     (Opcode.FLUSH, _flush, _done, _LEAVES, None),
-    (Opcode.OPENDIR, _opendir, _only(replies.opened), _LINGERS, close_directory),
+    (Opcode.OPENDIR, _opendir, _opened_directory, _LINGERS, close_directory),
     (Opcode.READDIR, _readdir, _listing, _LEAVES, None),
     (Opcode.READDIRPLUS, _readdirplus, _listing_plus, _LEAVES, None),
     (Opcode.RELEASEDIR, _releasedir, _done, _LINGERS, None),

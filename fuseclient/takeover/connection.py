@@ -21,6 +21,7 @@ from keelfs.fuseclient.kernel import codec, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.loop import BUFFER_BYTES
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated, init_reply, negotiate
+from keelfs.fuseclient.kernel.notify import inc_epoch
 from keelfs.fuseclient.kernel.protocol import InitFlag, Notify, Opcode
 from keelfs.fuseclient.takeover.status import replace_file
 
@@ -76,6 +77,8 @@ class FuseConnection:
             self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
         if self.saved is not None:
             self._write(bytes.fromhex(self.saved.reply))  # the worker may have died just before this
+            if self.saved.agreed.has_epoch:  # before the attach: soon after it, changes stop waiting for the earlier worker
+                self._write(inc_epoch())
             if self.resends:
                 self._write(_RESEND)
             else:

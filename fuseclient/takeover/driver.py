@@ -76,6 +76,7 @@ class RecordingDriver(KernelDriver):
     def begin(self, agreed: Negotiated, *, continues: bool) -> None:
         """Call this before `serve`. `continues`: an earlier worker has served the connection."""
         self._begin(agreed)
+        self._port.caches_listings = False  # a successor does not know the open directories, so it could not drop them
         self._continues = continues
         if not continues:
             return

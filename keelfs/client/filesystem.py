@@ -104,13 +104,13 @@ class FileSystem:
         self._data = data
         cache = self.cache = _caches(meta, data, reservation, options)
         times = self._times = AccessTimes(cache, options.atime)
-        self.listings = Listings(cache, times, clock, options.page_entries)
+        self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s)
         self.names = Namespace(cache, self.listings)
         self.io = FileIo(cache, self.names, self.listings, times)
         self.locks = Locks(cache, self.io)
         self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
-        self.check_lease = meta.check_lease
+        self.check_lease, self.lease_left_s = meta.check_lease, meta.lease_left_s
         meta.events.reset.subscribe(self.reset)
         cache.always_asks = self._is_strong = options.strong
         self._is_uncached = False
@@ -134,7 +134,7 @@ class FileSystem:
         self._idle.restricted = terms.restricts
 
     def attach_kernel(self, cache: KernelCache) -> None:
-        self.cache.kernel = cache
+        self.cache.attach_kernel(cache)
         if self._is_uncached:
             cache.allow_caching(False)
 

@@ -66,6 +66,7 @@ class Opened(NamedTuple):
     keep_cache: bool = False  # the kernel's cached pages are still valid
     direct_io: bool = False
     backing: int = 0  # the kernel's number of a local file that it uses instead (docs/concepts/passthrough.md)
+    cache_listing: bool = False  # the kernel may keep a directory's entries as its pages
 
 
 class DirItem(NamedTuple):
@@ -241,6 +242,9 @@ class Operations(Protocol):
     def attach_kernel(self, cache: KernelCache) -> None: ...
     def check_lease(self) -> None:
         """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped."""
+
+    def lease_left_s(self) -> float:
+        """For how long other mounts' changes would wait for this one if it stopped now, less the default lifetime."""
 
     def is_cut_off(self) -> bool:
         """Whether the metadata service is unreachable, so that requests wait."""

@@ -66,6 +66,26 @@ async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) ->
         assert await both.one.read("f") == OLD
 
 
+async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -> None:
+    """So the number of files is not limited by the cache of maps."""
+    both.one.fs.cache.opens.clear()
+    ino, fh = await cached_open(both)
+    await both.two.unlink("f")
+    await assert_survives(both, ino, fh)
+
+
+async def test_only_an_open_that_lasts_is_reported(both: Scene) -> None:
+    late = both.one.fs.cache.late_holds
+    await both.two.write("g", NEW)
+    await both.one.read("g")
+    first, _ = await cached_open(both)
+    second = await both.one.ino("g")
+    await answer(both.one.fs.io.open(second, os.O_RDONLY, USER))
+    for reported in ([first], [first, second]):
+        late._tick()
+        assert [file.ino for file, task in late.files.items() if task is not None] == reported
+
+
 async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
     await both.two.write("g", NEW)
     service, source, _, settings = both.one.fs.cache.data.for_warming()

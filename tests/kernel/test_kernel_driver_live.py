@@ -248,6 +248,28 @@ def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., Live
     assert looked_up == 0 if not adaptive else looked_up < 1000, "stat after readdirplus should ask nothing"
 
 
+def test_lifetimes_follow_the_lease_except_for_the_attributes_of_directories(live: Callable[..., LiveMount]) -> None:
+    mnt = live(ttl_s=1e-9)
+    if not mnt.driver.agreed.has_epoch:
+        pytest.skip("needs Linux 6.16")
+    mnt.toy.lease_s = 3600
+    (mnt.path / "long").touch()
+    mnt.toy.lease_s = 0
+    (mnt.path / "short").touch()
+
+    def asks(name: str) -> bool:
+        before = mnt.stats()["lookup"]
+        (mnt.path / name).stat()
+        return mnt.stats()["lookup"] > before
+
+    wait_for(lambda: asks("short"), "the name to expire")
+    mnt.toy.lease_s = 3600
+    assert not asks("long")
+    mnt.path.stat()
+    before = mnt.stats()["getattr"]
+    wait_for(lambda: mnt.path.stat() and mnt.stats()["getattr"] > before + 1, "the root's attributes to expire")
+
+
 def test_forget_accounting_reaches_zero(live: Callable[..., LiveMount]) -> None:
     mnt = live(ttl_s=60)
     for k in range(300):

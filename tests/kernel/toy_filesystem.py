@@ -62,6 +62,7 @@ class ToyFilesystem:
         self.direct_io = False
         self.keep_cache = False
         self.cut_off = False
+        self.lease_s = 0.0
         self._hanging: list[asyncio.Future[None]] = []
 
     def attach_kernel(self, cache: KernelCache) -> None:
@@ -69,6 +70,9 @@ class ToyFilesystem:
 
     def check_lease(self) -> None:
         pass
+
+    def lease_left_s(self) -> float:
+        return self.lease_s
 
     def is_cut_off(self) -> bool:
         return self.cut_off

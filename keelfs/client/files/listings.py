@@ -8,6 +8,11 @@ While programs read files for the first time, pages also bring the first chunks 
 open and read without a request. The mount then lists the directories of those files, and their subdirectories.
 
 A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle.
+
+The kernel keeps a listing while the directory is unchanged, but no longer than the names that came with it: one READDIRPLUS
+renews many names, which would otherwise cost a LOOKUP each. An invalidation drops the kernel's copy. But it may overtake an
+answer, whose old entries the kernel then adds. So that handle's next request drops the copy again, and other handles do not
+use the copy until it is closed.
 """
 
 from __future__ import annotations
@@ -19,13 +24,14 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of
 from keelfs.client.cache.directory import END, Directory
 from keelfs.client.cache.lookahead import Lookahead
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
-from keelfs.client.files.open_files import DirHandle
+from keelfs.client.files.open_files import DirHandle, KernelListing
 from keelfs.client.operations import Caller, DirItem, Opened
 from keelfs.client.session.slice_service import first_map
 from keelfs.objects.slices import ChunkMap
@@ -41,6 +47,7 @@ _BATCH_MIN: Final = 32
 _LACKING_MAX: Final = 8
 _WALK_PAGES_MAX: Final = 256
 _WALKS_MAX: Final = 4  # directories that are read ahead at a time
+_IN_KERNEL_MAX: Final = 20_000
 _DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
@@ -68,6 +75,7 @@ class Listings:
         times: AccessTimes,
         clock: Callable[[], float],
         page_entries: int = PAGE_ENTRIES,
+        entry_ttl_s: float = 0.0,
     ) -> None:
         self._cache = cache
         self._times = times
@@ -80,6 +88,9 @@ class Listings:
         self._ahead = Lookahead(clock)
         self._walks: dict[int, asyncio.Task[object]] = {}  # by directory
         cache.meta.events.reset.subscribe(lambda _: self._ahead.clear())
+        self._entry_ttl_s = entry_ttl_s
+        self._in_kernel: dict[int, KernelListing] = {}  # of open directories
+        self._closed: Recent[int, KernelListing] = Recent(_IN_KERNEL_MAX)
 
     # directory handles
 
@@ -87,17 +98,45 @@ class Listings:
         fh = self._handles.open_dir(ino)
         if self._cache.always_asks:
             self._dirs.drop(ino)
-        return Opened(fh)
+        if self._cache.always_asks or self._cache.kernel is None or not self._entry_ttl_s:
+            return Opened(fh)
+        listing = self._in_kernel.get(ino) or self._closed.get(ino)
+        if listing is None or not self._attrs.fresh(ino, listing.tick):
+            if ino in self._in_kernel:
+                return Opened(fh)
+            listing = KernelListing(self._attrs.tick)
+        handle = self._handles.dirs[fh]
+        handle.fills = self._in_kernel[ino] = listing
+        handle.tick = self._attrs.tick
+        listing.handles += 1
+        return Opened(fh, self._may_keep(ino, listing), cache_listing=True)
+
+    def _may_keep(self, ino: int, listing: KernelListing) -> bool:
+        """The version shows this mount's own changes. An access time that is due needs a READDIR."""
+        attr, directory = self._attrs.get(ino), self._dirs.get(ino)
+        if attr is None or directory is None or not directory.exact or (self._times.counted and self._times.due(attr)):
+            return False
+        return attr.version == listing.version and self._clock() < listing.until_s
 
     def releasedir(self, ino: int, fh: int) -> None:
         handle = self._handles.dirs.pop(fh, None)
         if handle is not None and handle.window is not None:
             self._dirs.close_window(handle.window)
+        if handle is not None and handle.fills is not None:
+            handle.fills.handles -= 1
+            if not handle.fills.handles:
+                self._closed.put(ino, self._in_kernel.pop(ino))
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
         handle = self._handles.dirs.get(fh)
         if handle is None:
             handle = self._handles.dirs[fh] = DirHandle(ino)
+        if handle.fills is not None:
+            if cookie and not self._attrs.fresh(ino, handle.tick):
+                return self._drop_and_read(handle, cookie, plus)
+            if not cookie and (attr := self._attrs.get(ino)) is not None:
+                handle.fills.version = attr.version
+                handle.fills.until_s = self._clock() + self._entry_ttl_s + int(self._meta.lease_left_s())
         if not cookie and self._times.counted:
             self._times.note_if_due(ino)
         directory = handle.window or self._dirs.at(ino)
@@ -109,6 +148,15 @@ class Listings:
             if items or directory.cursor == END:
                 return items
         return self._read_on(handle, cookie, plus)
+
+    async def _drop_and_read(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
+        """The kernel uses its copy only after an answer that ends the listing, so this drop is early enough."""
+        kernel, handle.tick = self._cache.kernel, self._attrs.tick
+        assert kernel is not None
+        kernel.invalidate_inode(handle.ino, data=True)
+        if (cleared := kernel.cleared([handle.ino])) is not None:
+            await cleared
+        return await self._read_on(handle, cookie, plus)
 
     async def _read_on(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
         """Read pages until one has entries after `cookie`. A page that changed while it was being read is good enough for this

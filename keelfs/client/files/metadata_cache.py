@@ -37,6 +37,8 @@ _SOON_S: Final = 2.0
 _AWAY_S: Final = 5.0
 _PIECE: Final = 500
 _PAGES_MAX: Final = 100_000
+#: With a kernel, whose FORGET removes entries. About 100 bytes each.
+_KERNEL_PAGES_MAX: Final = 4_000_000
 _TARGETS_MAX: Final = 20_000
 
 _log = get_logger(__name__)
@@ -87,6 +89,9 @@ class MetadataCache:
         self.reservation = reservation or QuotaReservation(meta)
         self.reservation.run_in_background = self.run_in_background
         self.reservation.attr_of = self.attrs.get
+
+    def attach_kernel(self, kernel: KernelCache) -> None:
+        self.kernel, self.pages = kernel, Recent(_KERNEL_PAGES_MAX)
 
     # answers
 
@@ -225,8 +230,7 @@ class MetadataCache:
             self.kernel.invalidate_inode(ino, data=data)
 
     def _snapshot_deleted(self, slot: int) -> None:
-        """A later snapshot may get the same inode numbers. The kernel has lost the name of the root, and lets the rest expire.
-        Cached contents are checked by their version."""
+        """A later snapshot may get the same inode numbers. Cached contents are checked by their version."""
         for ino in [ino for ino in self.files if ino >> INO_BITS == slot]:
             self._changed(ino, True)
         for ino in [ino for ino in self.attrs.inodes() if ino >> INO_BITS == slot]:
@@ -234,6 +238,8 @@ class MetadataCache:
         for ino in [ino for ino in self.dirs.inodes() if ino >> INO_BITS == slot]:
             self.dirs.forget(ino)
         self.xattrs.clear()
+        if self.kernel is not None:
+            self.kernel.look_up_again()
 
     def forget_all(self) -> None:
         """Notifications may have been missed: clear the caches, except `pages`: the next open compares the versions."""
@@ -242,6 +248,8 @@ class MetadataCache:
             self._doubted.append((self.attrs.inodes(), self.dirs.names()))
         if self.kernel is not None:
             self.kernel.look_up_again()  # what it has cached could outlast the lease
+            for ino in {handle.ino for handle in self.handles.dirs.values() if handle.fills is not None}:
+                self.kernel.invalidate_inode(ino, data=True)  # rewinddir(3) sends no request
         self.attrs.clear()
         self.dirs.clear(self.files)
         self.xattrs.clear()

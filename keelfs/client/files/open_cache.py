@@ -1,7 +1,7 @@
 """Lets a mount open a file for reading without waiting for the metadata service (docs/concepts/leases.md, "Cached opens").
 
-OpenCache knows the files that have not changed since the service last described them. LateHolds tells the service of such an
-open only if it lasts. So a program that reads millions of small files again sends the leader nothing.
+A file needs no request if its attributes are cached, and either the kernel has its pages or OpenCache has its map. LateHolds
+tells the service of such an open only if it lasts.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from keelfs.base.bounded import Recent
 from keelfs.client.files.open_files import OpenFile
 from keelfs.objects.slices import ChunkMap
 
-#: An open that lasts this long is reported.
+#: An open that lasts this long is reported. One that lasts half as long may be.
 HOLD_AFTER_S: Final = 0.01
 _FILES_MAX: Final = 160_000  # about 600 bytes each
 _EXTENTS_MAX: Final = 2
@@ -59,6 +59,7 @@ class LateHolds:
         self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request for a file
         self._after_s = after_s
         self._timer: asyncio.TimerHandle | None = None
+        self._due: list[OpenFile] = []
         self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
         self.removals = 0  # such changes that are under way
 
@@ -79,7 +80,18 @@ class LateHolds:
         if not self._after_s:
             self.report()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._after_s, self.report)
+            self._wait_for([file])
+
+    def _wait_for(self, files: list[OpenFile]) -> None:
+        self._due = files
+        self._timer = asyncio.get_running_loop().call_later(self._after_s / 2, self._tick) if files else None
+
+    def _tick(self) -> None:
+        """Report the files that have been open since the last tick. A busy reader always has some file open."""
+        for file in self._due:
+            if file in self.files and self.files[file] is None:
+                self.files[file] = self.on_due(file)
+        self._wait_for([file for file, task in self.files.items() if task is None])
 
     def remove(self, file: OpenFile) -> None:
         """The file is closed, or its request has been answered."""

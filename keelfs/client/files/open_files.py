@@ -152,6 +152,16 @@ class Handle:
 
 
 @dataclass(slots=True, eq=False)
+class KernelListing:
+    """The kernel's copy of a listing. It is outdated once the directory is invalidated after `tick` (AttrCache)."""
+
+    tick: int
+    handles: int = 0  # open ones, through which the kernel may add entries
+    version: int = 0  # of the directory, when the kernel began to read it
+    until_s: float = 0.0  # when the names that came with it expire
+
+
+@dataclass(slots=True, eq=False)
 class DirHandle:
     """An open directory: the reader's batch size, and a listing of its own if the directory is too large to cache."""
 
@@ -159,6 +169,8 @@ class DirHandle:
     batch: int = 64
     expected: int = 0  # the cookie of the last entry returned
     window: Directory | None = None
+    fills: KernelListing | None = None
+    tick: int = 0  # when the kernel's copy was last known to have no outdated entry from this handle
 
 
 class Handles:

@@ -52,6 +52,9 @@ class MetaApi(Protocol):
     def check_lease(self) -> None:
         """Emit `reset` now if the lease on the caches has lapsed."""
 
+    def lease_left_s(self) -> float:
+        """For how long that lease lasts without a renewal."""
+
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
 

@@ -166,6 +166,9 @@ class FrameReceiver:
         # The lease stays lapsed until the connector has seen the end: callers may still cache answers that came before.
         self._events.reset.emit(LOST)
 
+    def lease_left_s(self) -> float:
+        return self.lease.left_s()
+
     def piggyback(self, frame: pb.ClientFrame) -> None:
         """Send a frame that can wait. At a leader with thousands of sessions, it travels with the next renewal, unless a newer
         one replaces it."""
