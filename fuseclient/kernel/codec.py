@@ -252,6 +252,9 @@ class Statx(NamedTuple):
     sx_mask: int
 
 
+_make: Final = tuple.__new__  # a NamedTuple's constructors are Python functions, and take twice as long
+
+
 def body_end(length: int, extension_units: int) -> int:
     """The end of the body, where the extensions begin. None of these is negotiated."""
     end = length - extension_units * p.EXTENSION_UNIT_BYTES
@@ -281,7 +284,7 @@ def _fixed(request: Any, layout: struct.Struct) -> Decoder:
     def decode(frame: Frame, end: int) -> Any:
         if end < least:
             raise _short(request.__name__, end, least)
-        return request._make(unpack(frame, _START))
+        return _make(request, unpack(frame, _START))
 
     return decode
 
@@ -307,7 +310,7 @@ def _named(frame: Frame, end: int) -> Named:
     name = frame[_START:end].tobytes()
     if name.find(0) != end - _START - 1 or not name:
         raise ProtocolError("the name does not end with the only NUL")
-    return Named(name[:-1])
+    return _make(Named, (name[:-1],))
 
 
 def _empty(frame: Frame, end: int) -> Empty:
@@ -372,7 +375,7 @@ def _ioctl(frame: Frame, end: int) -> Ioctl:
     if end < start:
         raise _short("Ioctl", end, start)
     fields = p.IOCTL_IN.unpack_from(frame, _START)
-    request = Ioctl._make((*fields, bytes(frame[start:end])))
+    request = _make(Ioctl, (*fields, frame[start:end].tobytes()))
     if request.in_size != len(request.data):
         raise ProtocolError(f"an ioctl of {request.in_size} bytes carries {len(request.data)}")
     return request
