@@ -74,6 +74,18 @@ async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -
     await assert_survives(both, ino, fh)
 
 
+async def test_a_file_from_a_returned_lease_outlives_its_name(both: Scene) -> None:
+    await both.one.take("d")
+    await both.one.write("d/f", OLD)
+    assert await both.two.read("d/f") == OLD
+    ino = await both.one.ino("d/f")
+    await until(lambda: not both.harness.server.leader_state.tables.open_files.held(ino))
+    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    assert both.one.fs.cache.late_holds.files
+    await both.two.unlink("d/f")
+    await assert_survives(both, ino, opened.fh)
+
+
 async def test_only_an_open_that_lasts_is_reported(both: Scene) -> None:
     late = both.one.fs.cache.late_holds
     await both.two.write("g", NEW)
