@@ -77,7 +77,8 @@ class FuseConnection:
             self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
         if self.saved is not None:
             self._write(bytes.fromhex(self.saved.reply))  # the worker may have died just before this
-            if self.saved.agreed.has_epoch:  # before the attach: soon after it, changes stop waiting for the earlier worker
+            # Before the attach: soon after it, the changes of others stop waiting for the earlier worker's lease.
+            if self.saved.agreed.has_epoch and not self.saved.snapshot_source:
                 self._write(inc_epoch())
             if self.resends:
                 self._write(_RESEND)

@@ -67,7 +67,7 @@ def calls(at: Path) -> dict[str, Callable[[], object]]:
         "rmdir": lambda: os.rmdir(at / "directory"),
         "rename": lambda: os.rename(at / "file", at / "new"),
         "link": lambda: os.link(at / "file", at / "new"),
-        "open": lambda: os.open(at / "file", os.O_RDONLY),
+        "open": lambda: os.open(at / "file", os.O_RDWR),
         "open_truncating": lambda: os.open(at / "file", os.O_WRONLY | os.O_TRUNC),
         "create": lambda: os.open(at / "new", os.O_CREAT | os.O_EXCL | os.O_WRONLY),
         "tmpfile": lambda: _tmpfile(at),

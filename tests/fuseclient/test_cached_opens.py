@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 from lease_scene import Scene, scene
-from local_mount import USER
+from local_mount import USER, Kernel
 from test_filesystem_files import close, read
 from test_filesystem_names import answer
 
@@ -68,6 +68,7 @@ async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) ->
 
 async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -> None:
     """So the number of files is not limited by the cache of maps."""
+    both.one.fs.cache.kernel = Kernel()
     both.one.fs.cache.opens.clear()
     ino, fh = await cached_open(both)
     await both.two.unlink("f")
@@ -75,8 +76,10 @@ async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -
 
 
 async def test_a_file_from_a_returned_lease_outlives_its_name(both: Scene) -> None:
-    await both.one.take("d")
+    both.one.fs.cache.kernel = Kernel()
+    await both.one.mkdir("d")
     await both.one.write("d/f", OLD)
+    assert await both.one.holds("d/f")
     assert await both.two.read("d/f") == OLD
     ino = await both.one.ino("d/f")
     await until(lambda: not both.harness.server.leader_state.tables.open_files.held(ino))

@@ -104,14 +104,14 @@ async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene)
     await close(both.two.fs, ino, opened.fh)
 
 
-async def test_a_written_file_is_opened_without_a_request_until_another_mount_changes_it(both: Scene) -> None:
+async def test_a_cached_file_is_opened_without_a_request_only_under_a_lease(both: Scene) -> None:
     await both.one.take("d")
     await both.one.write("d/new", b"new")
     with mock.patch.object(both.one.meta, "read", wraps=both.one.meta.read) as asked:
         assert await both.one.read("d/new") == b"new"
         assert not any(call.args[0].HasField("open") for call in asked.call_args_list)
-        await both.two.write("d/new", b"newer", flags=0)
-        assert await both.one.read("d/new") == b"newer"
+        assert await both.two.read("d/new") == b"new"
+        assert await both.one.read("d/new") == b"new"
         assert any(call.args[0].HasField("open") for call in asked.call_args_list)
 
 

@@ -29,7 +29,17 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.bounded import Recent
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr, data_version_of, inode_flags_of, is_named, lacks_xattrs, mode_of, nlink_of, size_of, version_of
+from keelfs.client.attr import (
+    Attr,
+    data_version_of,
+    inode_flags_of,
+    is_named,
+    lacks_xattrs,
+    mode_of,
+    nlink_of,
+    size_of,
+    version_of,
+)
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.listings import Listings
@@ -135,11 +145,10 @@ class FileIo:
                 if has_pages:
                     return self._open_leased(attr, flags)
             elif self._meta.attachment.cached_opens and not self._late.removals:
-                known = self._cached.get(ino) or (None if has_pages else self._listed(attr))
+                needs_no_map = has_pages and self._cache.kernel is not None and nlink_of(attr)
+                known = self._cached.get(ino) or (Described(version, None) if needs_no_map else self._listed(attr))
                 if known is not None and known.data_version == version:
                     return self._open_cached(attr, flags, known.first)
-                if has_pages and nlink_of(attr):  # cached attributes are current, and the reads need no map
-                    return self._open_cached(attr, flags, None)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
             self._require_mode(attr or await self._ask_attr(ino), flags)
         file, attr = await self._ask_open(ino, flags, caller)
