@@ -150,7 +150,13 @@ def _create_files(w: Inputs) -> Iterator[None]:
             numbers = enumerate(zip(w.numbers(ops.LEASE_INODES, count), w.numbers(ops.LEASE_SLICES, count), strict=True))
             same = {"parent": parent, "chmod": 0o640}
             files = [
-                {**same, "name": w.name(), "ino": ino, "uid": at % shapes, "data": {"slice": one, "size": 2, "len": 1}}
+                {
+                    **same,
+                    "name": long_name(f"f{ino}"),
+                    "ino": ino,
+                    "uid": at % shapes,
+                    "data": {"slice": one, "size": 2, "len": 1},
+                }
                 for at, (ino, one) in numbers
             ]
             return {"files": files, "cred": CRED}
