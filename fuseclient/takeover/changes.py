@@ -7,9 +7,11 @@ resumes the session and sends the changes again, so the service applies each exa
 from __future__ import annotations
 
 import errno
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from keelfs.client.attr import Attr
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Record, Slots
@@ -18,6 +20,7 @@ from keelfs.protos import meta_pb2 as pb
 
 #: Changes that a successor need not complete. It treats their seqs as answered.
 _DISPENSABLE: Final = frozenset(("lease_ids", "note_reads", "finish_deletes", "compact_chunk", "repack", "cancel_lock"))
+BATCH: Final = "create_files"
 _SEQS: Final = 1024  # the session's record is written again after this many changes
 _UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before the change was answered").SerializeToString()
 
@@ -34,7 +37,8 @@ class SavedSession(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class RecordedChange:
-    """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`."""
+    """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`. A batch stands for its
+    `parts`, and `mark` is the order of the last one."""
 
     request: pb.Request
     kind: str
@@ -45,6 +49,12 @@ class RecordedChange:
     mark: int = 0
     slot: int | None = None
     seq: int = 0
+    parts: Sequence[RecordedChange] = ()
+
+    @property
+    def attr(self) -> bytes:
+        """Of the inode after a change under a lease."""
+        return pb.Response.FromString(self.response).attr
 
 
 class RecordedChanges:
@@ -57,6 +67,7 @@ class RecordedChanges:
         self.sent: dict[int, RecordedChange] = {}  # by seq
         self.unsent: dict[int, RecordedChange] = {}  # made under a lease; by the id() of the request
         self.loss_slot: int | None = None
+        self._joined: list[pb.Request] = []  # the parts of the next batch
 
     # --- loading
 
@@ -86,6 +97,10 @@ class RecordedChanges:
                 self._requests.expect(change.unique)
             if change.response:
                 self._took_effect(change, change.response)
+        for batch in [change for change in self.sent.values() if change.kind == BATCH]:
+            inodes = {file.ino for file in batch.request.create_files.files}
+            earlier = [one for one in self.unsent.values() if one.order <= batch.mark]
+            batch.parts = [self.unsent.pop(id(one.request)) for one in earlier if Attr(one.attr).ino in inodes]
 
     # --- the session
 
@@ -100,7 +115,8 @@ class RecordedChanges:
         """Drop the session with its changes. Returns the kernel's request for each seq."""
         self._drop_session()
         uniques = {seq: change.unique for seq, change in self.sent.items()}
-        for change in (*self.sent.values(), *self.unsent.values()):
+        parts = [part for change in self.sent.values() for part in change.parts]
+        for change in (*self.sent.values(), *parts, *self.unsent.values()):
             self._failed(change)
             self._drop(change)
         self.sent.clear()
@@ -124,17 +140,26 @@ class RecordedChanges:
     # --- one change
 
     def made_here(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
-        """A change was applied under a lease. Unless it `waits` for a pack, `submitted` follows at once."""
+        """A change was applied under a lease. Unless it `waits` in the journal, `submitted` follows at once."""
         change = self.unsent[id(request)] = self._new(request, request.WhichOneof("op") or "", request.id)
         change.response = response.SerializeToString()
         if waits:
             self._record(change)
 
+    def join(self, requests: list[pb.Request]) -> None:
+        """The next batch is sent in place of these changes, which have waited."""
+        self._joined = requests
+
     def submitted(self, request: pb.Request, unique: int) -> None:
         """The session has given a change its seq."""
-        if request.at_ns:
+        kind = request.WhichOneof("op") or ""
+        if kind == BATCH:
+            change = self._new(request, kind, 0)
+            change.parts = [self.unsent.pop(id(one)) for one in self._joined]
+            change.mark, self._joined = change.parts[-1].order, []
+        elif request.at_ns:
             change = self.unsent.pop(id(request))
-        elif (kind := request.WhichOneof("op") or "") in _DISPENSABLE:
+        elif kind in _DISPENSABLE:
             return
         else:
             change = self._new(request, kind, unique)
@@ -148,8 +173,13 @@ class RecordedChanges:
         if change is None:
             return
         if not response.errno:
-            is_open = change.unique in self._requests.open
-            self._took_effect(change, (change.response or response.SerializeToString()) if is_open else b"")
+            for one in (*change.parts, change):  # a batch goes last: a successor would send the parts that it leaves
+                is_open = one.unique in self._requests.open
+                self._took_effect(one, (one.response or response.SerializeToString()) if is_open else b"")
+                self._drop(one)
+            return
+        if change.parts:  # the replay sends them
+            self.unsent |= {id(part.request): part for part in change.parts}
         elif change.response:  # it is sent again, or set aside
             change.seq = 0
             self.unsent[id(change.request)] = change
@@ -174,7 +204,8 @@ class RecordedChanges:
 
     def _record(self, change: RecordedChange) -> None:
         head = kinds.CHANGE_HEAD.pack(change.seq, change.unique, change.mark) + change.response
-        slot = self._slots.put(kinds.CHANGE, change.order, head, change.request.SerializeToString())
+        kind = kinds.BATCH if change.kind == BATCH else kinds.CHANGE
+        slot = self._slots.put(kind, change.order, head, change.request.SerializeToString())
         self._drop(change)
         change.slot = slot
         if change.response and change.file is not None:

@@ -11,13 +11,14 @@ from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
+from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import FATTR_CTIME
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.fuseclient.takeover.changes import SavedSession
+from keelfs.fuseclient.takeover.changes import BATCH, RecordedChange, SavedSession
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT
 from keelfs.protos import meta_pb2 as pb
@@ -245,9 +246,16 @@ class WorkerSession:
         """Record the changes under leases from now on, and give the router those of earlier workers."""
         changes, leased = self._records.changes, router.journal
         router.on_change = changes.made_here
+        leased.on_batch = changes.join
         leased.on_reported = changes.loss_reported
         leased.on_set_aside = changes.set_aside
         answers = {id(request): answer for request, answer in self.inherited}
-        for one in sorted((*changes.sent.values(), *changes.unsent.values()), key=lambda change: change.order):
+        for one in sorted((*changes.sent.values(), *changes.unsent.values()), key=_place):
             if one.request.at_ns:  # the service must have them before it gets the leases back
-                leased.adopt(one.request, pb.Response.FromString(one.response).attr, answers.get(id(one.request)))
+                parts = [Made(part.request, part.attr) for part in (one.parts if one.kind == BATCH else [one])]
+                leased.adopt(one.request, parts, answers.get(id(one.request)))
+
+
+def _place(change: RecordedChange) -> int:
+    """Where a change is in the journal."""
+    return change.mark if change.kind == BATCH else change.order

@@ -18,6 +18,7 @@ LOCK: Final = 7
 WAIT: Final = 8
 LOSS: Final = 9  # no head: changes are lost, and no fsync has reported it
 ENCRYPTED_WRITE: Final = 10  # a WRITE with its wrapped key after the head; the record's order is the nonce
+BATCH: Final = 11  # a CHANGE that was sent in place of others, up to the order that is its mark. Their records stay
 #: A release drops unknown records from this kind on. So a later one may add such kinds without a new format.
 OPTIONAL: Final = 128
 NOTE: Final = 129  # head: the name; data: the value

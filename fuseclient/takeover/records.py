@@ -69,6 +69,7 @@ class TakeoverRecords:
         loaders: dict[int, Callable[[Record], None]] = {
             kinds.SESSION: self.changes.load_session,
             kinds.CHANGE: changes.append,
+            kinds.BATCH: changes.append,
             kinds.WRITE: self.writes.load,
             kinds.ENCRYPTED_WRITE: self.writes.load,
             kinds.OUTCOME: self.requests.load,

@@ -20,7 +20,7 @@ from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.inode.permission import EXEC
 from keelfs.core.model import Inode
 from keelfs.core.space import budgets
-from keelfs.core.tree import directory, orphan_mark, trash
+from keelfs.core.tree import directory, inode_creation, orphan_mark, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
@@ -39,9 +39,10 @@ async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, clai
     async for ino in share.paced(claimed):
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
-            if inode is None or inode.volume != session.volume:
-                continue
-            if claims is None or await claims.is_valid(inode):
+            if inode is None:
+                if inode_creation.is_leased(txn, session.id, ino):  # it is still in the journal, and CreateFiles opens nothing
+                    found.add(ino)
+            elif inode.volume == session.volume and (claims is None or await claims.is_valid(inode)):
                 found.add(ino)
     return found
 

@@ -149,6 +149,9 @@ class LocalMeta:
     def drained(self) -> asyncio.Future[None] | None:
         return self.router.journal.reached(self.router.journal.last)
 
+    def closing(self, ino: int) -> asyncio.Future[None] | None:
+        return self.router.closing(ino)
+
     def write_back_bytes(self, ino: int) -> int:
         return self.router.write_back_bytes(ino)
 

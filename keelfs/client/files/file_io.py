@@ -10,6 +10,7 @@
 - Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
   file then survives the mount. So does the flush of a large copy, or of one beside its source (`cp f f.bak`): until the
   service has a copy, another mount's write to the source destroys it. Waiting for every copy would slow `cp -r`.
+  The flush of a new file waits too if its create has gone ahead of its data (lease/journal.py).
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
@@ -518,7 +519,7 @@ class FileIo:
 
     def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
         """What a close waits for when the data is committed."""
-        drained = self._meta.drained() if file.is_bulky and not file.gone else None
+        drained = None if file.gone else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
         return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
 
     async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:

@@ -42,7 +42,8 @@ class IdleChanges:
         attrs, ino = self._cache.attrs, change.ino
         self._kept.pop(ino, None)
         attr = attrs.get(ino)
-        if self.sync or self.restricted or attr is None:
+        # Under a lease it costs little now. Later it could split a new file from its data (lease/journal.py).
+        if self.sync or self.restricted or attr is None or self._cache.meta.is_leased(ino):
             return None
         if not _is_idle(change, attr) or len(self._kept) + len(self._in_flight) >= self._unanswered_max:
             return None

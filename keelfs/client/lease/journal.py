@@ -4,6 +4,11 @@ The service gets all changes of a mount in the order in which the mount made the
 for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
 pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
 
+New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed; before that, only by
+a change that does not fit, a barrier, or after HOLD_S. A file that is open then is *split*: its data follows its create, so its
+`close` waits for the service (invariant L8). Its commit seals the next batch and may split further files. To end that chain, new
+creates wait until the commit is answered.
+
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.
 
@@ -18,15 +23,18 @@ from bisect import insort
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.files.set_aside import SetAsideFiles
+from keelfs.client.lease.batch import Batch
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import FilePack, Packer
 from keelfs.client.lease.replay import Made, Replay
+from keelfs.client.session.sender import WRITE_BACK_S
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
@@ -35,20 +43,23 @@ _Answer = asyncio.Future[pb.Response]
 
 #: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
 CHANGES_MAX: Final = 2048
+#: How long a batch waits for its files to be closed.
+HOLD_S: Final = 0.5
 ANY: Final = 0  # instead of an inode
 
 _log = get_logger(__name__)
 
 
 class _Queued(NamedTuple):
-    """A local change with its `version`, `attr` and `name` (see Made). Or another change that follows that version, with the
-    `answer` that its caller waits for, and the `id` that the caller gave it."""
+    """A local change with its `version`, `attr`, `name` (see Made) and `batch`. Or another change that follows that version,
+    with the `answer` that its caller waits for, and the `id` that the caller gave it."""
 
     request: pb.Request
     version: int
     pack: FilePack | None = None
     attr: bytes = b""
     name: bytes = b""
+    batch: Batch | None = None
     answer: _Answer | None = None
     id: int = 0
 
@@ -83,11 +94,17 @@ class Journal:
         self._aside_files: SetAsideFiles | None = None
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change
+        self._batch: Batch | None = None  # not sealed yet; its changes are the last ones in the queue
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._sealed: asyncio.Future[None] | None = None  # creates wait for it, because the batch is full
+        self._new_files: dict[int, int] = {}  # until they are closed: the last commit outside their batch, or 0
+        self._splitting = 0  # the last commit of a split file that has split others
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
         self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
         self._why_lost = ""
         self.on_reported: Callable[[], None] = lambda: None  # an fsync has reported a loss
         self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None  # those of them that are not applied
+        self.on_batch: Callable[[list[pb.Request]], None] = lambda requests: None  # the session's next change replaces these
         self.packer: Packer | None = None
         self.last = 0
         self.cost_bytes = 0
@@ -98,7 +115,7 @@ class Journal:
 
     @property
     def is_queueing(self) -> bool:
-        """Whether changes wait for a pack or a replay."""
+        """Whether changes wait for a batch, a pack or a replay."""
         return bool(self._queue) or self._is_stopped
 
     @property
@@ -108,7 +125,7 @@ class Journal:
 
     def use(self, packer: Packer) -> None:
         self.packer = packer
-        packer.on_ready = self._ship_queue
+        packer.on_ready = self._ship_now
 
     def set_aside_in(self, aside_files: SetAsideFiles) -> None:
         """No replay begins before this call."""
@@ -117,32 +134,35 @@ class Journal:
 
     # --- adding ---
 
-    def add(self, request: pb.Request, version: int, cost_bytes: int, pack: FilePack | None, attr: bytes, name: bytes) -> None:
+    def add(self, made: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None) -> None:
         """Add a change that was applied locally. `pack` has its data."""
+        request, attr, name = made
+        batch = self._join(request, kind, attr, version)
         self.last = version
         self._order.append(version)
         self._costs[version] = cost_bytes
         self.cost_bytes += cost_bytes
-        change = _Queued(request, version, pack, attr, name)
-        if pack is None and not self._queue and not self._is_stopped:
-            self._ship(change)
+        change = _Queued(request, version, pack, attr, name, batch)
+        if pack is None and batch is None and not self._queue and not self._is_stopped:
+            self._ship(request, [change])
             return
         if pack is not None and pack is not self._filling:
-            self._filling, self._filling_since = pack, version
+            self._filling, self._filling_since = pack, version if batch is None else batch.first
         self._queue.append(change)
 
-    def adopt(self, request: pb.Request, attr: bytes, answer: _Answer | None) -> None:
-        """Add a change that another process has applied locally. With an `answer`, the session has it already. Otherwise it
-        waits for a replay."""
-        self.last += 1
-        self._order.append(self.last)
-        self._costs[self.last] = 0
-        change = _Queued(request, self.last, attr=attr)
-        if answer is None:
-            self._fail(change)
-        else:
-            self._flying, self._last_seq = self._flying + 1, request.seq
-            answer.add_done_callback(partial(self._answered, change))
+    def adopt(self, request: pb.Request, parts: list[Made], answer: _Answer | None) -> None:
+        """Add changes that another process has applied locally: one, or those of a batch. With an `answer`, the session has
+        their `request` already. Otherwise they wait for a replay."""
+        changes = []
+        for made in parts:
+            self.last += 1
+            self._order.append(self.last)
+            self._costs[self.last] = 0
+            changes.append(_Queued(made.request, self.last, attr=made.attr))
+            if answer is None:
+                self._fail(changes[-1])
+        if answer is not None:
+            self._await(request, changes, answer)
 
     def report_loss(self, why: str) -> None:
         """Changes of another process are lost, and no fsync has reported it."""
@@ -151,6 +171,7 @@ class Journal:
 
     def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
         """Send a change that the service decides, after all local ones so far."""
+        self._seal()
         if not self._order and not self.is_queueing:
             return self._sender.send(request, change=True)
         answer: _Answer = self._loop.create_future()
@@ -197,14 +218,85 @@ class Journal:
                 if not one.answer.done():
                     one.answer.set_exception(error)
 
+    # --- batches ---
+
+    def before_create(self) -> asyncio.Future[None] | None:
+        """What a create has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
+        if self._batch is None or not self._batch.is_full:
+            return self.reached(self._splitting)
+        if self._sealed is None:
+            self._sealed = self._loop.create_future()
+        return asyncio.shield(self._sealed)
+
+    def closing(self, ino: int) -> asyncio.Future[None] | None:
+        """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
+        commit = self._new_files.get(ino, 0)
+        if commit or (self._batch is not None and self._batch.has_data(ino)):  # otherwise a duplicate may still write it
+            if self.has_answers(commit):
+                self.released(ino)
+        return self.reached(commit)
+
+    def released(self, ino: int) -> None:
+        """Further changes of the file are those of an existing one."""
+        batch = self._batch
+        if self._new_files.pop(ino, None) is not None and batch is not None:
+            batch.unfinished.discard(ino)
+            if not batch.unfinished and batch.is_full:
+                self._seal()
+                self._sender.flush()
+
+    def _join(self, request: pb.Request, kind: str, attr: bytes, version: int) -> Batch | None:
+        """The batch that takes a change. Seals the one that does not."""
+        batch = self._batch
+        if batch is None or not batch.take(request, kind, attr):
+            if kind == "commit_slices" and request.commit_slices.ino in self._new_files:
+                self._new_files[request.commit_slices.ino] = version
+                if batch is not None and batch.unfinished - {request.commit_slices.ino}:
+                    self._splitting = version
+            self._seal()
+            if kind != "create" or not self._link.attachment.creates_files:
+                return None
+            batch = Batch(version, self._loop.time())
+            if not self._is_stopped and batch.take(request, kind, attr):
+                self._batch, self._batch_timer = batch, self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch)
+        if kind == "create":
+            self._new_files[request.create.ino] = 0
+        return self._batch
+
+    def _seal_if_due(self, batch: Batch) -> None:
+        if batch.unfinished and self._sealed is None and self._loop.time() < batch.began_s + HOLD_S - WRITE_BACK_S:
+            self._batch_timer = self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch)
+        else:
+            self._seal()
+            self._sender.flush()
+
+    def _seal(self) -> None:
+        if self._batch_timer is None:
+            return
+        self._batch_timer.cancel()
+        if self._sealed is not None:
+            self._sealed.set_result(None)
+        self._batch = self._batch_timer = self._sealed = None
+        self._ship_queue()
+
     # --- shipping ---
 
-    def _ship(self, change: _Queued) -> None:
-        request = change.request
+    def _ship(self, request: pb.Request, changes: list[_Queued]) -> None:
         request.after = self._last_seq if self._flying else 0
-        answer = self._sender.write_back(request)
+        self._await(request, changes, self._sender.write_back(request))
+
+    def _await(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
         self._flying, self._last_seq = self._flying + 1, request.seq
-        answer.add_done_callback(partial(self._answered, change))
+        answer.add_done_callback(partial(self._answered, request, changes))
+
+    def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
+        request = batch.request() if batch is not None and self._link.attachment.creates_files else None
+        if request is None:
+            for change in changes:
+                self._ship(change.request, [change])
+        else:
+            self.on_batch([change.request for change in changes])
+            self._ship(request, changes)
 
     def _pass_on(self, change: _Queued, answer: _Answer) -> None:
         request = change.request
@@ -220,40 +312,53 @@ class Journal:
             answer.add_done_callback(self._followed)
         self._sender.send(request, change=True, answer=answer)
 
-    def _ship_queue(self) -> None:
+    def _ship_now(self) -> None:
         self._pack_ready.set()
-        queue = self._queue
-        while queue and not self._is_stopped and (queue[0].pack is None or queue[0].pack.ready):
-            change = queue.popleft()
-            if change.answer is None:
-                self._ship(change)
-            else:
-                self._pass_on(change, change.answer)
-            if change.pack is not None and self.packer is not None:
-                self.packer.sent(change.pack)
+        self._ship_queue()
         self._sender.flush()
 
+    def _ship_queue(self) -> None:
+        queue = self._queue
+        while queue and not self._is_stopped:
+            first, batch = queue[0], queue[0].batch
+            changes = list(islice(queue, 1 if batch is None else batch.changes))
+            if (batch is not None and batch is self._batch) or any(one.pack and not one.pack.ready for one in changes):
+                return
+            for _ in changes:
+                queue.popleft()
+            if first.answer is None:
+                self._ship_together(batch, changes)
+            else:
+                self._pass_on(first, first.answer)
+            for change in changes:
+                if change.pack is not None and self.packer is not None:
+                    self.packer.sent(change.pack)
+
     def _push(self, last: int) -> None:
+        if self._batch is not None and self._batch.first <= last:
+            self._seal()
         if self.packer is not None and self._filling_since <= last:
             self.packer.close_pack()
         self._sender.flush()
 
     def hurry(self) -> None:
         """Another mount waits for all changes so far."""
+        self._seal()
         if self.packer is not None:
             self.packer.hurry()
         self._sender.flush()
 
-    def _answered(self, change: _Queued, answer: _Answer) -> None:
+    def _answered(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
         self._flying -= 1
         error = answer.exception()
-        if isinstance(error, FsError) and not isinstance(error, Refusal):
-            self._given_up[change.version] = error
         if error is None:
-            self._on_applied(change.request, answer.result())
-            self._remove(change.version)
+            self._on_applied(request, answer.result())
+            self._remove(changes)
         else:
-            self._fail(change)
+            for change in changes:
+                if isinstance(error, FsError) and not isinstance(error, Refusal):
+                    self._given_up[change.version] = error
+                self._fail(change)
         if self._is_stopped:
             self._replay_if_due()
 
@@ -275,6 +380,7 @@ class Journal:
         self._failed.append(change._replace(pack=None))
         if not self._is_stopped:
             self._is_stopped = True
+            self._seal()
             self._on_failed()
 
     def _replay_if_due(self) -> None:
@@ -312,7 +418,7 @@ class Journal:
         self._replay = self._replaying = None
         for change in done:
             self._given_up.pop(change.version, None)
-            self._remove(change.version)
+        self._remove(done)
         self._replay_if_due()
 
     async def _send_again(self, request: pb.Request, version: int) -> None:
@@ -326,8 +432,9 @@ class Journal:
         self._sender.flush()
         self._on_applied(request, await answer)
 
-    def _remove(self, version: int) -> None:
-        self.cost_bytes -= self._costs.pop(version)
+    def _remove(self, changes: list[_Queued]) -> None:
+        for change in changes:
+            self.cost_bytes -= self._costs.pop(change.version)
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
         while self._waiters and self.has_answers(self._waiters[0][0]):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from keelfs.client.lease import local_reads
 from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import Packer
+from keelfs.client.lease.replay import Made
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
@@ -51,7 +52,7 @@ class Router:
         self.state = self.held.state
         self.journal = self.held.journal
         self.leased = self.state.inodes
-        #: Gets each local change before the journal does, with its answer, and whether it has to wait for a pack.
+        #: Gets each local change before the journal does, with its answer, and whether it may have to wait there.
         self.on_change: Callable[[pb.Request, pb.Response, bool], None] | None = None
         self._link = link
         self._loop = asyncio.get_running_loop()
@@ -70,6 +71,12 @@ class Router:
 
     def drained(self) -> asyncio.Future[None] | None:
         return self.journal.reached(self.journal.last)
+
+    def closing(self, ino: int) -> asyncio.Future[None] | None:
+        return self.journal.closing(ino)
+
+    def released(self, ino: int) -> None:
+        self.journal.released(ino)
 
     def write_back_bytes(self, ino: int) -> int:
         packer = self.journal.packer
@@ -243,10 +250,12 @@ class Router:
 
     def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
         """None: the state machine has failed."""
+        if kind == "create" and (turn := self.journal.before_create()) is not None:
+            return asyncio.ensure_future(self._change_after(turn, request))
         if kind in _NUMBERED:
             number = self._link.inode_ids.take()
             if number is None:
-                return asyncio.ensure_future(self._with_number(request))
+                return asyncio.ensure_future(self._change_after(self._link.inode_ids.available(), request))
             getattr(request, kind).ino = number
         try:
             answer = self._done(self._apply(request, kind, cost_bytes, named))
@@ -259,8 +268,8 @@ class Router:
         overload = self.journal.overload()
         return self.journal.after(overload, lambda: answer) if overload else answer
 
-    async def _with_number(self, request: pb.Request) -> pb.Response:
-        await self._link.inode_ids.available()
+    async def _change_after(self, first: Awaitable[None], request: pb.Request) -> pb.Response:
+        await first
         return await self.change(request)
 
     def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
@@ -297,9 +306,9 @@ class Router:
         if result.existed:  # nothing has changed
             return response
         if self.on_change is not None:
-            self.on_change(request, response, pack is not None or self.journal.is_queueing)
+            self.on_change(request, response, pack is not None or kind == "create" or self.journal.is_queueing)
         name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
-        self.journal.add(request, state.version, cost_bytes, pack, response.attr, name)
+        self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack)
         self.held.trim()
         return response
 
@@ -320,7 +329,8 @@ class Router:
             reads = request.note_reads
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
         # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
-        if kind in _INDEPENDENT or (kind == "set_lock" and request.set_lock.wait):
+        only_takes_numbers = kind == "lease_ids" and not request.lease_ids.returned
+        if kind in _INDEPENDENT or only_takes_numbers or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)
         elif kind == "create_snapshot":  # as for a clone
             answer = self.journal.after(self.journal.last, partial(self.journal.send, request))

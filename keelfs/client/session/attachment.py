@@ -29,6 +29,8 @@ class Attachment:
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
     snapshot: int = 0
+    #: Whether the leader takes CreateFiles.
+    creates_files: bool = False
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
@@ -46,4 +48,5 @@ class Attachment:
             cached_opens=attached.cached_opens,
             uncached=attached.uncached,
             snapshot=attached.snapshot,
+            creates_files=attached.creates_files,
         )

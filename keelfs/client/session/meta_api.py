@@ -58,6 +58,9 @@ class MetaApi(Protocol):
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
 
+    def closing(self, ino: int) -> asyncio.Future[None] | None:
+        """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
+
     def is_leased(self, ino: int) -> bool:
         """Whether an exclusive lease of this mount covers the inode. Then `hold` is enough to keep it open."""
 

@@ -63,6 +63,8 @@ class LeaseRouter(Protocol):
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
     def settled(self, ino: int) -> asyncio.Future[None] | None: ...
     def drained(self) -> asyncio.Future[None] | None: ...
+    def closing(self, ino: int) -> asyncio.Future[None] | None: ...
+    def released(self, ino: int) -> None: ...
     def write_back_bytes(self, ino: int) -> int: ...
 
     # listeners of the session
@@ -190,6 +192,8 @@ class MetaClient:
 
     def release(self, ino: int) -> None:
         self.sender.release(ino)
+        if self.router is not None:
+            self.router.released(ino)
 
     def make_conditional(self, versions: dict[int, int]) -> None:
         """A commit of one of these files is refused if another mount has written the file since its version; with 0, always."""
@@ -214,6 +218,9 @@ class MetaClient:
 
     def drained(self) -> asyncio.Future[None] | None:
         return None if self.router is None else self.router.drained()
+
+    def closing(self, ino: int) -> asyncio.Future[None] | None:
+        return None if self.router is None else self.router.closing(ino)
 
     def write_back_bytes(self, ino: int) -> int:
         """How much data a commit of this file may carry, to be stored in the background."""
