@@ -152,6 +152,9 @@ class LocalMeta:
     def closing(self, ino: int) -> asyncio.Future[None] | None:
         return self.router.closing(ino)
 
+    def commit_here(self, request: pb.Request) -> pb.Response | None:
+        return self.router.commit_here(request)
+
     def write_back_bytes(self, ino: int) -> int:
         return self.router.write_back_bytes(ino)
 

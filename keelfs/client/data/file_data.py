@@ -6,6 +6,9 @@ informs the metadata service, calls `refresh`, whether that succeeded or not.
 
 Appended data starts at the end of the committed data, which other mounts may move. It gets its position with the commit. So it
 is flushed before it is read: otherwise a reader could get it twice, and miss what another mount has appended before it.
+
+Most new files are small, written in order, and closed. Under a lease, such a file only fills a buffer (`_small`), which its flush
+commits at once. Anything else uses `_writer`, which is created then and takes the buffer over.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 from keelfs.base.buffers import Buffer
@@ -23,7 +27,7 @@ from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.draft import Piece
 from keelfs.client.data.reader import Reader
 from keelfs.client.data.transfers import Transfers
-from keelfs.client.data.writer import WriteLog, Writer, WriterHooks
+from keelfs.client.data.writer import SmallWrites, WriteLog, Writer, WriterHooks
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import chunk_ranges, extent_ranges
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, NewSlice
@@ -67,15 +71,28 @@ class StoredFile:
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
         self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
-        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
-        log = None if hooks.log is None else hooks.log(self.ino)
-        self._writer = Writer(self.ino, settings, service, transfers.uploader, transfers.budget, now_ns, writer_hooks, log)
+        self._log = None if hooks.log is None else hooks.log(self.ino)
+        self._small = None if fields.size else SmallWrites(service.write_back_bytes(self.ino))
+        self._service = service
+        self._now_ns = now_ns
         self._settings = settings
         self._transfers = transfers
         self._reader: Reader | None = None  # many files are only written
 
+    @cached_property
+    def _writer(self) -> Writer:
+        hooks, uploader, budget = self._hooks, self._transfers.uploader, self._transfers.budget
+        own = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
+        writer = Writer(self.ino, self._settings, self._service, uploader, budget, self._now_ns, own, self._log)
+        small, self._small = self._small, None
+        if small is not None:
+            writer.adopt(small)
+        return writer
+
     @property
     def size(self) -> int:
+        if self._small is not None:
+            return max(self._committed, len(self._small.data))
         dirty = self._writer.dirty
         if dirty.tail is None:
             return max(self._committed, dirty.end)
@@ -102,10 +119,12 @@ class StoredFile:
 
     @property
     def dirty(self) -> bool:
-        return bool(self._writer.dirty)
+        return bool(self._writer.dirty if self._small is None else self._small.data)
 
     @property
     def dirty_bytes(self) -> int:
+        if self._small is not None:
+            return len(self._small.data)
         return sum(one.use for one in self._writer.dirty.all_extents())
 
     @property
@@ -114,23 +133,25 @@ class StoredFile:
 
     @property
     def has_uploads(self) -> bool:
-        return self._writer.has_uploads
+        return self._small is None and self._writer.has_uploads
 
     @property
     def written_ns(self) -> int:
-        return self._writer.written_ns
+        return (self._small or self._writer).written_ns
 
     @property
     def mtime_ns(self) -> int:
-        return self._writer.mtime_ns
+        return (self._small or self._writer).mtime_ns
 
     @mtime_ns.setter
     def mtime_ns(self, time_ns: int) -> None:
-        self._writer.mtime_ns = time_ns
-        if self._writer.log is not None:
-            self._writer.log.dated(time_ns)
+        (self._small or self._writer).mtime_ns = time_ns
+        if self._log is not None:
+            self._log.dated(time_ns)
 
     def mixes(self, offset: int, length: int, append: bool) -> bool:
+        if self._small is not None and not append:
+            return False
         dirty = self._writer.dirty
         if append:
             return dirty.tail is None and dirty.end > self._committed
@@ -139,9 +160,22 @@ class StoredFile:
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
         if offset < 0 or offset + len(data) > FILE_SIZE_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
-        return self._writer.write(offset, data, kill_priv, append=append)
+        small, budget = self._small, self._transfers.budget
+        if small is None or append or offset != len(small.data) or self._committed:
+            return self._writer.write(offset, data, kill_priv, append=append)
+        if not 0 < len(data) < min(small.limit_bytes - offset, budget.limit_bytes - budget.used):
+            return self._writer.write(offset, data, kill_priv)
+        if not offset:
+            self._hooks.dirtied(self)
+        small.data += data
+        budget.take(len(data))
+        small.written_ns = small.mtime_ns = now_ns = self._now_ns()
+        small.kill_priv |= kill_priv
+        return None if self._log is None else self._log.wrote(offset, data, now_ns, append=False, kill_priv=kill_priv)
 
     def growth(self, offset: int, length: int) -> int | None:
+        if self._small is not None and offset >= self.size:
+            return length
         committed, dirty = self._committed, self._writer.dirty
         if offset >= dirty.end and (offset >= committed or dirty.tail is not None):
             return length
@@ -195,7 +229,27 @@ class StoredFile:
             yield Piece(start, start + one.use, start, read)
 
     async def flush(self) -> Attr | None:
-        return await self._writer.flush()
+        small = self._small
+        if small is not None and not small.data:
+            return None
+        return (small and self._commit_small(small)) or await self._writer.flush()
+
+    def _commit_small(self, small: SmallWrites) -> Attr | None:
+        """None: the commit would have to wait, or is refused."""
+        log, size = self._log, len(small.data)
+        if log is not None:
+            log.commits(log.mark, 0)
+        spills, dated = size > self._settings.inline_bytes, small.mtime_ns > small.written_ns
+        done = self._service.commit_here(self.ino, bytes(small.data), small.mtime_ns, small.kill_priv, spills, dated)
+        if done is None:
+            return None
+        small.data.clear()
+        small.kill_priv = False
+        self._transfers.budget.give(size)
+        self._committed_now(*done, False)
+        if log is not None:
+            log.stored(log.mark)
+        return done[0]
 
     async def truncate(self, size: int) -> None:
         tail = self._writer.dirty.tail
@@ -237,9 +291,10 @@ class StoredFile:
         self._hooks.closed(self)
         if self._reader is not None:
             self._reader.close()
-        if self._writer.dirty:
+        if self.dirty:
             return self._writer.abandon()
-        self._writer.note_if_clean()
+        if self._log is not None:
+            self._log.stored(self._log.mark)
         return None
 
     async def _seek(self, offset: int, *, want_data: bool) -> int:

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -80,6 +81,17 @@ class WriterHooks(NamedTuple):
     relieve: Callable[[int], Awaitable[bool]]
 
 
+@dataclass(slots=True)
+class SmallWrites:
+    """Dirty data from offset 0 on, of less than `limit_bytes`, that has no Writer yet. The other fields are as in a Writer."""
+
+    limit_bytes: int
+    data: bytearray = field(default_factory=bytearray)
+    kill_priv: bool = False
+    written_ns: int = 0
+    mtime_ns: int = 0
+
+
 class Writer:
     """Writes one file. See the module docstring."""
 
@@ -110,6 +122,12 @@ class Writer:
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
         self.written_ns = 0  # time of the last write
         self.mtime_ns = 0  # the mtime for the next commit: the same, unless a program has set another one since
+
+    def adopt(self, small: SmallWrites) -> None:
+        """Begin with data that is already in the budget and in the log. It is less than a block."""
+        self._budget.take(self.dirty.write(0, 0, memoryview(small.data)))
+        self._budget.give(len(small.data))
+        self._kill_priv, self.written_ns, self.mtime_ns = small.kill_priv, small.written_ns, small.mtime_ns
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
         """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for room."""

@@ -19,10 +19,11 @@ from typing import Any, Final
 from keelfs.client.lease.local_store import LocalStore
 from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context, load_known
+from keelfs.core.data import extents
 from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import LEASED_LEVELS, Inode, Settings
+from keelfs.core.model import LEASED_LEVELS, SPILL_MAX, Extent, Inode, Settings
 from keelfs.core.ops import (
     commit_slices,
     copy_range,
@@ -38,7 +39,7 @@ from keelfs.core.ops import (
 )
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.space.budgets import Stage
-from keelfs.core.tree import directory, inode_removal
+from keelfs.core.tree import contents, directory, inode_removal
 from keelfs.core.txn import WriteTxn
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -276,8 +277,31 @@ class LocalState:
                 self.directories[result.inode.ino] = limit
                 self.levels[result.inode.ino] = self.levels[result.parent.ino] - 1
         elif type(op) is entry.CommitSlices:
-            self._count_contents(op)
+            for piece in op.slices:
+                if piece.data:
+                    self._count_contents(piece.slice, piece.size)
         return result
+
+    def fill(self, commit: pb.CommitSlices, now_ns: int) -> Result | None:
+        """A short way for `apply` of the most frequent commit: one inline slice into an empty file. None: it is another one."""
+        if len(commit.slices) != 1:
+            return None
+        inode, piece, store = self.inode(commit.ino), commit.slices[0], self.store
+        data, number = piece.data, piece.slice
+        if inode.size or inode.allocated or inode.flags or not inode.is_reg or piece.chunk or piece.pos:
+            return None
+        if not 0 < len(data) <= (SPILL_MAX if commit.spills else self._accounting.settings(self._volume).inline_bytes):
+            return None
+        self.version += 1
+        ctx, value = self._context(now_ns), extents.encode([Extent(0, piece.len, number, piece.off, len(data), True)])
+        mtime_ns = commit.mtime_ns if commit.mtime_ns < now_ns or commit.dated else 0
+        more = extents.allocated(0, value)
+        decided = contents.prepare(store, ctx, inode, size=piece.len, more=more, kill_priv=commit.kill_priv, mtime_ns=mtime_ns)
+        store.put(keys.inline(number), data)
+        store.put(keys.chunk(inode.ino, 0), value)
+        contents.write(store, ctx, decided)
+        self._count_contents(number, len(data))
+        return Result(0, "", decided.inode)
 
     def _move(self, op: entry.Rename, now_ns: int) -> Result:
         """Before the core moves a directory, it looks at those above to rule out a cycle. Both parents have the same leased
@@ -289,11 +313,9 @@ class LocalState:
                 self.levels[moved.ino] = min(self.levels[moved.ino], self.levels[moved.parent] - 1)
         return result
 
-    def _count_contents(self, op: entry.CommitSlices) -> None:
-        for piece in op.slices:
-            if piece.data:
-                self._contents.append((piece.slice, piece.size))
-                self._contents_bytes += piece.size
+    def _count_contents(self, number: int, size: int) -> None:
+        self._contents.append((number, size))
+        self._contents_bytes += size
         while self._contents_bytes > self.contents_max or len(self._contents) > INODES_MAX:
             number, size = self._contents.popleft()
             self.store.delete(keys.inline(number))

@@ -189,6 +189,16 @@ class Router:
             return asyncio.ensure_future(self._after_fetching(request, kind, named))
         return self._change_there(request, kind, named)
 
+    def commit_here(self, request: pb.Request) -> pb.Response | None:
+        named = [request.commit_slices.ino]
+        if named[0] not in self.state.inodes or self.journal.overload():
+            return None
+        cost_bytes = self._local_cost("commit_slices", request.commit_slices, named, [])
+        try:
+            return None if cost_bytes is None else self._apply(request, "commit_slices", cost_bytes, named)
+        except (errors.FsError, *errors.DETERMINISTIC):  # `change` meets the same error, and deals with it
+            return None
+
     def _acquire(self, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
         """Ask for those of a change's directories that are worth it. Returns what the change has to wait for."""
         held = self.held
@@ -281,9 +291,9 @@ class Router:
         if spills and parts is None:
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
         now_ns = self._link.time.now_ns()
-        op = accept(request, kind)
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
-        result = state.apply(op, now_ns)
+        result = state.fill(request.commit_slices, now_ns) if kind == "commit_slices" else None
+        result = result or state.apply(accept(request, kind), now_ns)
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
         # `seen`, `before` and `found` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT

@@ -93,26 +93,37 @@ class MetaSliceService:
         assert isinstance(last, pb.Response)
         return Attr(last.attr)
 
+    def commit_here(
+        self, ino: int, data: bytes, mtime_ns: int, kill_priv: bool, spills: bool, dated: bool
+    ) -> tuple[Attr, list[NewSlice]] | None:
+        """Commit the first bytes of a file inline, if a lease allows that without waiting. None: nothing has changed."""
+        number = self._client.slice_ids.take()
+        if number is None:
+            return None
+        slices = [NewSlice(0, 0, number, len(data), 0, len(data), data, b"")]
+        request = _commit(ino, slices, mtime_ns, kill_priv, False, spills, dated)
+        change, reservation = request.commit_slices, self._reservation
+        if reservation is not None and reservation.limited:
+            change.pool, change.room = reservation.leaves(ino, len(data))
+        response = self._client.commit_here(request)
+        self.settled(number)
+        if response is not None:
+            return Attr(response.attr), slices
+        if reservation is not None and reservation.limited:
+            reservation.came_back(ino, len(data), change.pool, change.room)
+        return None
+
     def _send(
         self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
     ) -> Awaitable[pb.Response]:
         """Send a part. It is queued before this returns, so that parts keep their order."""
-        request = pb.Request()
-        change = request.commit_slices  # filled in place: each nested constructor would copy the data again
-        change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
-        if dated:
-            change.dated = True
-        add = change.slices.add
-        for one in part:
-            new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
-            if one.digests:
-                new.digests = one.digests
+        request = _commit(ino, part, mtime_ns, kill_priv, append, spills, dated)
         if self._reservation is None or not self._reservation.limited:
             return self._client.change(request)
         length = sum(one.length for one in part)
         pool, quota_bytes = self._reservation.leaves(ino, length)
         if quota_bytes:
-            change.pool, change.room = pool, quota_bytes
+            request.commit_slices.pool, request.commit_slices.room = pool, quota_bytes
         return _covered(self._client.change(request), self._reservation, ino, length, pool, quota_bytes)
 
     async def read(self, ino: int, first_chunk: int, chunks: int) -> tuple[Attr, dict[int, ChunkMap]]:
@@ -186,6 +197,20 @@ class MetaSliceService:
         response = await self._client.read(request)
         has_bytes = any(one.slice != ZEROS for one in response.extents)
         return chunk if has_bytes else chunk + max(response.count, 1)
+
+
+def _commit(ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool) -> pb.Request:
+    request = pb.Request()
+    change = request.commit_slices  # filled in place: each nested constructor would copy the data again
+    change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
+    if dated:
+        change.dated = True
+    add = change.slices.add
+    for one in part:
+        new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
+        if one.digests:
+            new.digests = one.digests
+    return request
 
 
 async def _covered(
