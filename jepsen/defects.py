@@ -282,6 +282,13 @@ def sends_backwards() -> None:
     patch(Session, _next_requests=next_requests)
 
 
+def creates_ahead() -> None:
+    """A mount sends a create ahead of the file's data, and `close` does not wait."""
+    from keelfs.client.lease.journal import Journal
+
+    patch(Journal, _join=lambda *_: None)
+
+
 def trusts_strangers() -> None:
     """A member of a cache group does not check the proof of the other side, nor the digests that would reveal its blocks."""
     from keelfs.client.group import handshake
@@ -354,6 +361,7 @@ _ALL: Final = (
     Defect("returns-too-early", MOUNT, "coherence", "none", returns_too_early),
     Defect("ignores-recalls", MOUNT, "coherence", "none", ignores_recalls),
     Defect("sends-backwards", MOUNT, "crash-order", "kill-client", sends_backwards),
+    Defect("creates-ahead", MOUNT, "crash-order", "kill-client", creates_ahead),
     Defect("trusts-strangers", MOUNT, "models", "group-impostor", trusts_strangers),
     Defect("trusts-members", MOUNT, "models", "group-liar", trusts_members),
     Defect("waits-for-members", MOUNT, "models", "group-freeze", waits_for_members),

@@ -1,11 +1,12 @@
 """A directory that one program changes, one call after the other, and what other mounts show of it.
 
-    mkdir, create, unlink, rmdir, rename, write, append, truncate, mode, touch, mark, sync    value: the arguments, see `after`
+    mkdir, create, put, unlink, rmdir, rename, write, append, truncate, mode, touch, mark, sync    value: see `after`
     look    value: paths; result: [every path that is there, {path: entry or null} for each path in value]
 
 Laws: no change is refused, because each is valid after those before it. A look shows a state that the directory had after one
 of the changes, and none that is older than an earlier look has shown. With `coherent`, it shows the state after the last
-change; otherwise, everything up to the last `sync` is there.
+change; otherwise, everything up to the last `sync` is there. `put` creates, writes and closes a file: if it has returned, the
+file is whole or absent, and never empty.
 
 One exception cannot be avoided: the unsynced changes of an exclusive holder arrive late if it is unreachable for
 longer than a lease (kept.py checks that none is lost). So with `coherent`, a directory is no longer judged once a mount uses
@@ -77,7 +78,7 @@ def after(tree: Mapping[str, Entry], op: str, value: list[Any]) -> list[Tree]:
             return [{name: entry for name, entry in tree.items() if name != path}]
         case "rename":
             return [_renamed(tree, path, rest[0])]
-        case "write":
+        case "write" | "put":
             return [{**tree, path: old.with_text()}, {**tree, path: old.with_text((rest[0], rest[1]))}]
         case "append":
             return [{**tree, path: old.with_text(*old.text, (rest[0], rest[1]))}]
@@ -167,7 +168,8 @@ def _judge(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[V
             yield Violation("no valid change is refused", f"{key}: {operation.result}", tuple(filter(None, (last, operation))))
             return
         if operation.op != LOOK:
-            states += after(states[-1], operation.op, operation.value)
+            steps = after(states[-1], operation.op, operation.value)
+            states += steps[-1:] if operation.op == "put" and operation.kind == OK else steps
             last = operation
             if operation.kind == OK and (coherent or operation.op == SYNC):
                 oldest = len(states) - 1

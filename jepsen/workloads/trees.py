@@ -157,7 +157,8 @@ class Program:
         if directories and rng.random() < 0.1:
             return self._directory(rng.choice(directories), missing)
         if free and (not files or rng.random() < 0.25):
-            return "create", [rng.choice(free)]
+            contents = [_LETTERS[self.count % len(_LETTERS)], rng.choice(_SIZES)]
+            return ("put", [rng.choice(free), *contents]) if rng.random() < 0.7 else ("create", [rng.choice(free)])
         file = rng.choice(files)
         if rng.random() < 0.4:
             return self._name(file, [name for name in (*free, *files) if name != file])
@@ -206,6 +207,7 @@ def sync_path(path: Path) -> None:
 _CALLS: Final[dict[str, Callable[..., None]]] = {
     "mkdir": lambda place, name: os.mkdir(place.path(name), 0o755),
     "create": lambda place, name: _put(place.path(name), os.O_CREAT | os.O_EXCL),
+    "put": lambda place, name, letter, count: _put(place.path(name), os.O_CREAT | os.O_EXCL, letter, count),
     "unlink": lambda place, name: os.unlink(place.path(name)),
     "rmdir": lambda place, name: os.rmdir(place.path(name)),
     "rename": lambda place, name, new: os.rename(place.path(name), place.path(new)),

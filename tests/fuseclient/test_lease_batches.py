@@ -1,0 +1,141 @@
+"""New files go to the service in batches, and one whose `close` has returned is whole or absent (invariant L8)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+from lease_scene import Scene, scene
+from local_mount import USER
+from test_filesystem_files import close, read, write
+
+from keelfs.client.attr import Attr
+from keelfs.client.lease import batch, journal, packer
+from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
+from keelfs.core import reads
+from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
+
+PACKED: Final = bytes(range(256)) * 40
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """`one` holds the directory `d`. No timer seals a batch or a pack."""
+    for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (journal, "WRITE_BACK_S")):
+        monkeypatch.setattr(module, name, 3600)
+    async with scene(tmp_path, sets_aside=True) as made:
+        await made.one.mkdir("d")
+        await made.one.write("d/first", PACKED)
+        await made.one.sync()
+        yield made
+
+
+@pytest.fixture
+def sent(both: Scene, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """For each request of the journal: the files of a batch, or 0."""
+    sizes, write_back = [], both.one.meta.sender.write_back
+
+    def noted(request: pb.Request) -> asyncio.Future[pb.Response]:
+        sizes.append(len(request.create_files.files))
+        return write_back(request)
+
+    monkeypatch.setattr(both.one.meta.sender, "write_back", noted)
+    return sizes
+
+
+async def begin(both: Scene, name: str, data: bytes = PACKED) -> tuple[int, int]:
+    attr, opened = await both.one.fs.io.create(*await both.one.place(f"d/{name}"), 0o600, 0, os.O_RDWR, USER)
+    await write(both.one.fs, attr.ino, opened.fh, 0, data)
+    return attr.ino, opened.fh
+
+
+def shown(attr: Attr) -> object:
+    return attr.fields._replace(version=0, data_version=0)
+
+
+async def test_interleaved_files_are_one_batch_and_arrive_as_programs_saw_them(both: Scene, sent: list[int]) -> None:
+    fs, files = both.one.fs, {"a": PACKED, "b": b"inline", "c": b"", "e": PACKED[1:]}
+    opened = [await begin(both, name, data) for name, data in files.items()]
+    for ino, fh in reversed(opened):
+        for valid in (FATTR_ATIME | FATTR_MTIME, FATTR_GID, FATTR_MODE):
+            await fs.attributes.setattr(ino, AttrChanges(valid, 0o751, 0, USER.gid, 0, 5, 7, 0), fh, USER)
+        await close(fs, ino, fh)
+    assert both.at_server("d") == [b"first"]
+    seen = {name: shown(await both.one.find(f"d/{name}")) for name in files}
+    assert {name: shown(await both.two.find(f"d/{name}")) for name in files} == seen
+    assert {name: await both.two.read(f"d/{name}") for name in files} == files
+    assert sent == [4]
+
+
+@pytest.mark.parametrize("cause", ["mkdir", "fsync", "time", "a close of a duplicate"])
+async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if cause == "time":
+        monkeypatch.setattr(journal, "WRITE_BACK_S", 0.001)
+        monkeypatch.setattr(journal, "HOLD_S", 0.01)
+    fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
+    if cause == "a close of a duplicate":  # as a shell does for `> f`
+        assert fs.io.flush(ino, fh, 0) is None
+    if cause != "time":
+        await (both.one.sync() if cause == "fsync" else both.one.mkdir("d/other"))
+    await until(lambda: b"f" in both.at_server("d"))
+    await write(fs, ino, fh, 0, PACKED)
+    await close(fs, ino, fh)
+    assert reads.resolve(both.harness.server.store, fs.root, b"d/f").size == len(PACKED)
+
+
+@pytest.mark.parametrize("is_disturbed", [False, True])
+async def test_busy_threads_do_not_keep_splitting_files(
+    both: Scene, sent: list[int], is_disturbed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some file is always open, unless creates wait."""
+
+    async def work(thread: int) -> None:
+        for n in range(12):
+            opened = await begin(both, f"{thread}-{n}", b"x")
+            for _ in range(2 + thread):
+                await asyncio.sleep(0)
+            await close(both.one.fs, *opened)
+            if is_disturbed and (thread, n) == (0, 1):
+                await both.one.mkdir("d/other")
+
+    monkeypatch.setattr(batch, "FILES_MAX", 20)
+    await asyncio.gather(*map(work, range(8)))
+    await both.one.sync()
+    assert sum(sent) == 96
+    assert sent.count(0) <= (16 if is_disturbed else 0)
+
+
+async def test_a_refused_batch_costs_only_the_file_that_conflicts(both: Scene) -> None:
+    async with both.away():
+        for name in "abc":
+            await both.one.write(f"d/{name}", PACKED + name.encode())
+        await both.expire()
+        await both.two.write("d/b", b"theirs")
+    await until(lambda: both.one.meta.router.journal.lost)
+    (aside,) = [name.decode() for name in both.at_server("d") if name.startswith(b"b.set-aside")]
+    found = [await both.two.read(f"d/{name}") for name in ("a", aside, "c", "b")]
+    assert found == [PACKED + b"a", PACKED + b"b", PACKED + b"c", b"theirs"]
+
+
+async def test_a_file_that_is_still_in_the_journal_stays_open_across_a_reconnect(both: Scene) -> None:
+    async with both.away():
+        ino, fh = await begin(both, "f", b"")
+    await both.one.sync()
+    assert both.harness.server.leader_state.open_files.is_held(ino)
+    await close(both.one.fs, ino, fh)
+
+
+@pytest.mark.parametrize("offset", [0, 2, 6, 9])
+async def test_a_small_file_keeps_its_first_bytes_whatever_follows(both: Scene, offset: int) -> None:
+    fs, (ino, fh) = both.one.fs, await begin(both, "f", b"abcdef")
+    await write(fs, ino, fh, offset, b"XY")
+    wanted = b"abcdef".ljust(offset, b"\0")[:offset] + b"XY" + b"abcdef"[offset + 2 :]
+    assert await read(fs, ino, fh, 0, 100) == wanted
+    await close(fs, ino, fh)
+    assert await both.two.read("d/f") == wanted
+    assert not both.one.data.transfers.budget.used
