@@ -126,7 +126,7 @@ async def test_a_file_that_is_still_in_the_journal_stays_open_across_a_reconnect
     async with both.away():
         ino, fh = await begin(both, "f", b"")
     await both.one.sync()
-    assert both.harness.server.leader_state.open_files.is_held(ino)
+    assert both.harness.server.leader_state.tables.open_files.held(ino)
     await close(both.one.fs, ino, fh)
 
 

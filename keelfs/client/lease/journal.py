@@ -226,14 +226,16 @@ class Journal:
             return self.reached(self._splitting)
         if self._sealed is None:
             self._sealed = self._loop.create_future()
+            self._look_again(self._batch)
         return asyncio.shield(self._sealed)
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
         """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
         commit = self._new_files.get(ino, 0)
-        if commit or (self._batch is not None and self._batch.has_data(ino)):  # otherwise a duplicate may still write it
-            if self.has_answers(commit):
-                self.released(ino)
+        if not commit and self._batch is not None and self._batch.has_data(ino):  # a shell closes `> f` once before it writes
+            self.released(ino)
+        if commit and self.has_answers(commit):
+            self.released(ino)
         return self.reached(commit)
 
     def released(self, ino: int) -> None:
@@ -258,14 +260,20 @@ class Journal:
                 return None
             batch = Batch(version, self._loop.time())
             if not self._is_stopped and batch.take(request, kind, attr):
-                self._batch, self._batch_timer = batch, self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch)
+                self._batch = batch
+                self._look_again(batch)
         if kind == "create":
             self._new_files[request.create.ino] = 0
         return self._batch
 
+    def _look_again(self, batch: Batch) -> None:
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
+        self._batch_timer = self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch)
+
     def _seal_if_due(self, batch: Batch) -> None:
         if batch.unfinished and self._sealed is None and self._loop.time() < batch.began_s + HOLD_S - WRITE_BACK_S:
-            self._batch_timer = self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch)
+            self._look_again(batch)
         else:
             self._seal()
             self._sender.flush()
