@@ -1963,8 +1963,14 @@ class CreateFiles(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    ROOM_FIELD_NUMBER: _builtins.int
     spills: _builtins.bool
     kill_priv: _builtins.bool
+    """the flags of each commit"""
+    pool: _builtins.int
+    room: _builtins.int
+    """as in CommitSlices, for all files together"""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewFile]: ...
     @_builtins.property
@@ -1976,10 +1982,12 @@ class CreateFiles(_message.Message):
         cred: Global___Cred | None = ...,
         spills: _builtins.bool = ...,
         kill_priv: _builtins.bool = ...,
+        pool: _builtins.int = ...,
+        room: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "pool", b"pool", "room", b"room", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -234,8 +234,8 @@ class Requests:
         stream.lane.throttle.changes += weight > 0
         share.debt_s += weight * UNIT_S
         done = partial(self._answer_change, stream, request.id, item, weight)
-        if type(op) is CommitSlices and (reserved := request.commit_slices.room):
-            self._reservations.leaves_with(session.id, request.seq, request.commit_slices.pool, reserved)
+        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).room:
+            self._reservations.leaves_with(session.id, request.seq, commit.pool, commit.room)
             done = partial(self._answer_commit, item, done)
         stream.in_flight += 1
         if type(op) is Clone:

@@ -11,11 +11,13 @@ from typing import Final
 
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
+from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.protos import meta_pb2 as pb
 
-#: The service's limits.
-FILES_MAX: Final = 256
-INLINE_MAX: Final = 1 << 20
+#: Below the service's limit, so that a batch fits into one takeover record.
+INLINE_MAX: Final = 960 << 10
+#: A batch with so many directories takes no more files. The service limits the work for their paths.
+_DIRECTORIES_FULL: Final = 64
 #: A batch with this much inline data takes no more files. The rest is for those that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _SET_ID: Final = 0o6000  # their fate depends on the order of a file's changes, which a batch does not keep
@@ -40,13 +42,14 @@ class Batch:
         self.changes = 0
         self.unfinished: set[int] = set()
         self._files: dict[int, _File] = {}
+        self._directories: set[int] = set()
         self._cred: pb.Cred | None = None
         self._inline_bytes = 0
         self._pool = self._room = self._at_ns = self._seen = 0
 
     @property
     def is_full(self) -> bool:
-        return len(self._files) >= FILES_MAX or self._inline_bytes >= _INLINE_FULL
+        return len(self._files) >= FILES_MAX or self._inline_bytes >= _INLINE_FULL or len(self._directories) >= _DIRECTORIES_FULL
 
     def has_data(self, ino: int) -> bool:
         return ino in self.unfinished and self._files[ino].commit is not None
@@ -68,9 +71,10 @@ class Batch:
         create = request.create
         if self._cred is None:
             self._cred, self._seen = create.cred, request.seen
-        if create.mode & _SET_ID or create.cred != self._cred or len(self._files) >= FILES_MAX:
+        if create.mode & _SET_ID or create.cred != self._cred or self.is_full:
             return False
         self._files[create.ino] = _File(request, attr)
+        self._directories.add(create.parent)
         self.unfinished.add(create.ino)
         return True
 

@@ -29,18 +29,19 @@ class Attachment:
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
     snapshot: int = 0
-    #: Whether the leader takes CreateFiles.
+    #: Whether the leader takes CreateFiles from this session.
     creates_files: bool = False
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
         """Raises ClientError if this client cannot read the settings or the grant."""
+        terms = Terms.parse(attached.grant_json)
         return cls(
             volume_id=attached.volume_id,
             root=attached.root,
             cluster=attached.cluster,
             settings=VolumeSettings.parse(attached.settings_json),
-            terms=Terms.parse(attached.grant_json),
+            terms=terms,
             ttl_s=max(attached.ttl_ms, 1) / 1000,
             lease_s=attached.lease_s,
             certificate_expires_s=attached.certificate_expires_s,
@@ -48,5 +49,5 @@ class Attachment:
             cached_opens=attached.cached_opens,
             uncached=attached.uncached,
             snapshot=attached.snapshot,
-            creates_files=attached.creates_files,
+            creates_files=attached.creates_files and terms.read_write,
         )
