@@ -139,3 +139,18 @@ async def test_a_small_file_keeps_its_first_bytes_whatever_follows(both: Scene, 
     await close(fs, ino, fh)
     assert await both.two.read("d/f") == wanted
     assert not both.one.data.transfers.budget.used
+
+
+async def test_a_batch_uses_up_the_quota_that_its_files_have_reserved(both: Scene, sent: list[int]) -> None:
+    reservation = both.one.data._service._reservation = both.one.fs.cache.reservation
+    await both.limit("", bytes=1 << 40)
+    await until(lambda: reservation.limited)
+    await both.one.take("d")
+    await both.one.write("d/asks", PACKED)
+    await both.one.sync()
+    reservations = both.harness.server.leader_state.tables.reservations
+    held = reservations.held
+    for name in "ab":
+        await both.one.write(f"d/{name}", PACKED)
+    await both.one.sync()
+    assert (sent[-1], held - reservations.held) == (2, 2 * 12288)

@@ -287,6 +287,7 @@ async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene)
     session = both.one.meta.session
     async with both.away():
         await both.one.write("d/new", MINE)
+        await until(lambda: session.unanswered, "the batch")
         async with meanwhile(both):
             session.give_up(next(iter(session._pending)), FsError(errno.EIO, "it has stalled the leader"))
     assert await set_aside(both) == {"d/new": MINE}

@@ -96,9 +96,9 @@ async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
     await both.one.rename("d/draft", "d/final")
     assert await both.one.read("d/final") == DATA
     publishing = asyncio.ensure_future(both.one.rename("d", "published"))
-    await until(lambda: both.at_server("d") and both.one.meta.router.journal.packer.filling is None)
+    await until(lambda: both.one.meta.router.journal.packer.filling is None)
     await both.two.write("later")
-    assert both.at_server("d") == [b"draft"]
+    assert both.at_server("d") == []
     both.store.open.set()
     await publishing
     assert await both.two.read("published/final") == DATA

@@ -52,6 +52,15 @@ def exchange_names(here: Path, there: Path) -> Iterator[None]:
     assert {path.name: path.read_bytes() for path in there.iterdir()} == {"b": SMALL, "c": PACKED}
 
 
+def batch(here: Path, there: Path) -> Iterator[None]:
+    yield
+    (here / "a").write_bytes(SMALL)
+    (here / "b").write_bytes(PACKED)
+    assert {path.name: path.read_bytes() for path in there.iterdir()} == {"a": SMALL, "b": PACKED}
+    yield
+    assert sorted(os.listdir(here)) == ["a", "b"]
+
+
 def link_and_remove(here: Path, there: Path) -> Iterator[None]:
     (here / "a").touch()
     (here / "d").mkdir()
@@ -191,6 +200,11 @@ def test_death_at_every_sixth_step(mortal: Mortal, case: Case) -> None:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=twice)
+
+
+@pytest.mark.soak
+def test_death_at_every_step_of_a_batch(mortal: Mortal) -> None:
+    die_at_steps(mortal, batch, itertools.count(1), twice=False)
 
 
 @pytest.mark.soak
