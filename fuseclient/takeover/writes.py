@@ -158,8 +158,9 @@ class FileWrites:
 
     def stored(self, mark: int) -> None:
         self._all.committing.pop(self.ino, None)
-        self.committed(mark, append=False)
-        self.committed(mark, append=True)
+        if self in self._all.files:  # under a lease, the commit's record has dropped the writes already
+            self.committed(mark, append=False)
+            self.committed(mark, append=True)
 
     def add(self, write: RecordedWrite) -> None:
         self._queues[write.append].append(write)

@@ -106,9 +106,9 @@ class FileSystem:
         times = self._times = AccessTimes(cache, options.atime)
         self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s)
         self.names = Namespace(cache, self.listings)
-        self.io = FileIo(cache, self.names, self.listings, times)
-        self.locks = Locks(cache, self.io)
         self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
+        self.io = FileIo(cache, self.names, self.listings, times, self._idle)
+        self.locks = Locks(cache, self.io)
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
         self.check_lease, self.lease_left_s = meta.check_lease, meta.lease_left_s
         meta.events.reset.subscribe(self.reset)

@@ -42,9 +42,10 @@ class IdleChanges:
         attrs, ino = self._cache.attrs, change.ino
         self._kept.pop(ino, None)
         attr = attrs.get(ino)
-        # Under a lease it costs little now. Later it could split a new file from its data (lease/journal.py).
-        if self.sync or self.restricted or attr is None or self._cache.meta.is_leased(ino):
+        if self.sync or self.restricted or attr is None:
             return None
+        if ino not in self._cache.files and self._cache.meta.is_leased(ino):
+            return None  # no close will send it, and later it could split another file from its data (lease/journal.py)
         if not _is_idle(change, attr) or len(self._kept) + len(self._in_flight) >= self._unanswered_max:
             return None
         ctime_ns = self._cache.meta.time.now_ns()
