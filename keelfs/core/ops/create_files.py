@@ -156,6 +156,7 @@ class _Batch:
     def finish(self) -> Result:
         txn, ctx, accounting, last = self._txn, self._ctx, self._ctx.accounting, self._files[-1]
         if self._uses:
+            self._uses.sort()  # a pack has the files in the order of their closes, not of their creates
             slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, merged(self._uses)))
         for pack, count in Counter([use.slice for use in self._uses if use.joins]).items():
             slices.add_owners(txn, pack, count)
