@@ -170,7 +170,11 @@ class Reservations:
 
     @property
     def handlers(self) -> Handlers:
-        return {ops.CommitSlices: self._on_commit, ops.CreateFiles: self._on_commit, **dict.fromkeys(_LIMITING, self._on_limits)}
+        return {
+            ops.CommitSlices: self._on_commit,
+            ops.CreateFiles: self._on_commit,
+            **dict.fromkeys(_LIMITING, self._on_limits),
+        }
 
     def _on_commit(self, item: Item, _: Result) -> None:
         """Take the room of a commit out of its pool."""

@@ -7,8 +7,8 @@ informs the metadata service, calls `refresh`, whether that succeeded or not.
 Appended data starts at the end of the committed data, which other mounts may move. It gets its position with the commit. So it
 is flushed before it is read: otherwise a reader could get it twice, and miss what another mount has appended before it.
 
-Most new files are small, written in order, and closed. Under a lease, such a file only fills a buffer (`_small`), which its flush
-commits at once. Anything else uses `_writer`, which is created then and takes the buffer over.
+Most new files are small, written in order, and closed. Under a lease, such a file only fills a buffer (`_small`), which its
+flush commits at once. Anything else uses `_writer`, which is created then and takes the buffer over.
 """
 
 from __future__ import annotations

@@ -67,7 +67,9 @@ _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(self, cache: MetadataCache, names: Namespace, listings: Listings, times: AccessTimes, idle: IdleChanges) -> None:
+    def __init__(
+        self, cache: MetadataCache, names: Namespace, listings: Listings, times: AccessTimes, idle: IdleChanges
+    ) -> None:
         self._late = cache.late_holds
         self._late.on_due = self._hold_in_background
         self._cached = cache.opens

@@ -49,7 +49,9 @@ class Batch:
 
     @property
     def is_full(self) -> bool:
-        return len(self._files) >= FILES_MAX or self._inline_bytes >= _INLINE_FULL or len(self._directories) >= _DIRECTORIES_FULL
+        return (
+            len(self._files) >= FILES_MAX or self._inline_bytes >= _INLINE_FULL or len(self._directories) >= _DIRECTORIES_FULL
+        )
 
     def has_data(self, ino: int) -> bool:
         return ino in self.unfinished and self._files[ino].commit is not None

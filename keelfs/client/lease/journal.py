@@ -4,10 +4,10 @@ The service gets all changes of a mount in the order in which the mount made the
 for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
 pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
 
-New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed; before that, only by
-a change that does not fit, a barrier, or after HOLD_S. A file that is open then is *split*: its data follows its create, so its
-`close` waits for the service (invariant L8). Its commit seals the next batch and may split further files. To end that chain, new
-creates wait until the commit is answered.
+New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed; before that, only
+by a change that does not fit, a barrier, or after HOLD_S. A file that is open then is *split*: its data follows its create, so
+its `close` waits for the service (invariant L8). Its commit seals the next batch and may split further files. To end that
+chain, new creates wait until the commit is answered.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.

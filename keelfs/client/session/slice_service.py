@@ -199,7 +199,9 @@ class MetaSliceService:
         return chunk if has_bytes else chunk + max(response.count, 1)
 
 
-def _commit(ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool) -> pb.Request:
+def _commit(
+    ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
+) -> pb.Request:
     request = pb.Request()
     change = request.commit_slices  # filled in place: each nested constructor would copy the data again
     change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
