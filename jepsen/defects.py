@@ -271,15 +271,17 @@ def ignores_recalls() -> None:
 
 def sends_backwards() -> None:
     """A mount sends the changes in its leased directories in the wrong order."""
-    from keelfs.client.session.session import Session
+    from keelfs.client.lease.journal import Journal
 
-    original = Session._next_requests
+    original = Journal.add
 
-    def next_requests(session: Any) -> list[bytes]:
-        session._waiting.reverse()
-        return original(session)
+    def add(journal: Any, made: Any, kind: str, *rest: Any) -> None:
+        """A new directory overtakes the changes that wait for a pack. It names none of them, so the service cannot tell."""
+        original(journal, made, kind, *rest)
+        if kind == "mkdir" and journal._queue and not journal.has_failed:
+            journal._ship(made.request, [journal._queue.pop()])
 
-    patch(Session, _next_requests=next_requests)
+    patch(Journal, add=add)
 
 
 def creates_ahead() -> None:
