@@ -1155,8 +1155,17 @@ class AcquireLease(_message.Message):
     INO_FIELD_NUMBER: _builtins.int
     ENTRIES_MAX_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    LIST_AFTER_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     entries_max: _builtins.int
+    partial: _builtins.bool
+    """a large directory may come without its entries"""
+    name: _builtins.bytes
+    """instead of a lease: this entry of a leased directory, and up to `entries_max` that follow it"""
+    list_after: _builtins.int
+    """with `name`: also a page of the names after this cookie"""
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """instead of a lease: headroom for up to 4 users (uid) and groups (2^32 + gid), until the last lease ends"""
@@ -1167,12 +1176,22 @@ class AcquireLease(_message.Message):
         ino: _builtins.int = ...,
         entries_max: _builtins.int = ...,
         owners: _abc.Iterable[_builtins.int] | None = ...,
+        partial: _builtins.bool = ...,
+        name: _builtins.bytes | None = ...,
+        list_after: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "list_after", b"list_after", "name", b"name"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries_max", b"entries_max", "ino", b"ino", "owners", b"owners"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "entries_max", b"entries_max", "ino", b"ino", "list_after", b"list_after", "name", b"name", "owners", b"owners", "partial", b"partial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
+    _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015
+    _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
+    _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__list_after) -> _WhichOneofReturnType__list_after | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
 
 Global___AcquireLease: _TypeAlias = AcquireLease  # noqa: Y015
 
@@ -3231,6 +3250,10 @@ class Lease(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     LIMITS_OWNERS_FIELD_NUMBER: _builtins.int
+    LOADS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    LIST_AFTER_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     format: _builtins.int
     """of the records (docs/internals/keyspace.md); a client that has another one returns the lease"""
@@ -3238,12 +3261,22 @@ class Lease(_message.Message):
     """identifies the innermost quota that applies; empty: none does"""
     limits_owners: _builtins.bool
     """a local change needs headroom for the users and groups that it charges (AcquireLease.owners)"""
+    loads: _builtins.bool
+    """the leader knows AcquireLease.name, so the client may forget entries"""
+    partial: _builtins.bool
+    """the records are only those of the directory itself"""
+    list_after: _builtins.int
+    """the cookie of the last of them; absent: no more follow"""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """the records of the directory, its listing, and the files that the lease covers"""
 
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """for AcquireLease.list_after"""
+
     def __init__(
         self,
         *,
@@ -3253,12 +3286,18 @@ class Lease(_message.Message):
         values: _abc.Iterable[_builtins.bytes] | None = ...,
         limit: _builtins.bytes = ...,
         limits_owners: _builtins.bool = ...,
+        loads: _builtins.bool = ...,
+        partial: _builtins.bool = ...,
+        names: _abc.Iterable[_builtins.bytes] | None = ...,
+        list_after: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "loads", b"loads", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
+    _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__list_after) -> _WhichOneofReturnType__list_after | None: ...
 
 Global___Lease: _TypeAlias = Lease  # noqa: Y015
 

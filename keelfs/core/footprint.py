@@ -29,6 +29,8 @@ WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
 #: No lease covers a file with more names, or a directory that is deeper. Their changes take the service too long for a recall.
 LEASED_NAMES_MAX: Final = 32
 LEASED_DEPTH_MAX: Final = 128
+#: A larger directory gets a partial lease, if the mount accepts one.
+WHOLE_ENTRIES_MAX: Final = 1024
 #: An owner is a uid, or GROUP + a gid.
 GROUP: Final = 1 << 32
 #: As `Request.seen`: the change conflicts with any contents.

@@ -43,6 +43,13 @@ INVALIDATIONS_MAX: Final = 20_000
 SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
 
+#: The records for a mount, and the files among them.
+_Collected = tuple[meta_pb2.Lease, list[Inode]]
+
+
+def _with_records(found: dict[bytes, bytes], *, is_partial: bool = False) -> meta_pb2.Lease:
+    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=found, values=found.values(), loads=True, partial=is_partial)
+
 
 def _grant_allows(stream: Stream, inode: Inode) -> bool:
     return stream.guard is None or stream.guard.may_lease(inode)
@@ -68,24 +75,27 @@ class Lessor:
 
     def acquire(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
         """Answer AcquireLease, now or when the other mounts have acknowledged. Raises FsError(EAGAIN)."""
-        if request.acquire_lease.owners:
-            self._reserve(stream, request.acquire_lease.owners[:5])
+        asked = request.acquire_lease
+        if asked.owners:
+            self._reserve(stream, asked.owners[:5])
             stream.frame.responses.add(id=request.id)
             return
-        lease = self._offer(stream, directory)
-        if lease is None:
+        is_load = asked.HasField("name")
+        lease = self.table.get(directory.ino) if is_load else self._offer(stream, directory)
+        if lease is None or lease.session != stream.session or lease.is_sent != is_load:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
         readers = len(self.interest.entry_watchers(directory))
-        entries_max = min(request.acquire_lease.entries_max, INVALIDATIONS_MAX // max(readers, 1))
-        found, files = self._collect(stream, directory, entries_max)
-        self.table.add(directory.ino, lease)
+        entries_max = min(asked.entries_max, INVALIDATIONS_MAX // max(readers, 1))
+        told, files = (self._load if is_load else self._collect)(stream, directory, asked, entries_max)
+        if not is_load:
+            self.table.add(directory.ino, lease)
 
         def answer(is_open_elsewhere: bool) -> None:
             stream.in_flight -= 1
-            if is_open_elsewhere and self.table.get(directory.ino) is lease:
+            if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
-            if self.table.get(directory.ino) is lease:
-                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, found)
+            if not is_open_elsewhere and self.table.get(directory.ino) is lease:
+                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, told)
             else:
                 wire.encode_error(stream.frame, request.id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
@@ -104,13 +114,29 @@ class Lessor:
         if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
-    def _collect(self, stream: Stream, directory: Inode, entries_max: int) -> tuple[dict[bytes, bytes], list[Inode]]:
+    def _load(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
+        """More entries for a lease that the session has."""
+        found, files = records.load(self.txn, directory.ino, asked.name, entries_max, partial(self._is_free, stream))
+        told = _with_records(found)
+        if asked.HasField("list_after"):
+            names, last = records.names_after(self.txn, directory.ino, asked.list_after)
+            told.MergeFrom(meta_pb2.Lease(names=names, list_after=last))
+        return told, files
+
+    def _collect(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
         """records.collect, within the stream's share of the leader's time."""
         began_s = self.clock()
         if stream.collected_until_s > began_s:
             raise FsError(errno.EAGAIN, "the session asks for too many leases")
+        if asked.partial:
+            entries_max = min(entries_max, footprint.WHOLE_ENTRIES_MAX)
         try:
-            return records.collect(self.txn, directory, entries_max, partial(self._is_free, stream))
+            found, files = records.collect(self.txn, directory, entries_max, partial(self._is_free, stream))
+            return _with_records(found), files
+        except FsError:
+            if not asked.partial:
+                raise
+            return _with_records(dict(records.of_inode(self.txn, directory)), is_partial=True), []
         finally:
             stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
@@ -147,14 +173,12 @@ class Lessor:
         scope = table.headroom.scope(volume, (directory.ino,))
         return Lease(session, volume, scope) if table.headroom.admits_lease(scope) else None
 
-    def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, found: dict[bytes, bytes]) -> None:
-        lease.is_sent = True
-        if (session := self.sessions.get(stream.session)) is not None:
+    def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, told: meta_pb2.Lease) -> None:
+        if not lease.is_sent and (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
-        limits_owners = self.admission.limits_owners(lease.volume)
-        limit = lease.scope[0] if lease.scope else keys.OWNER * limits_owners
-        told = meta_pb2.Lease(ino=ino, format=codec.FORMAT_VERSION, keys=found, values=found.values(), limit=limit)
-        told.limits_owners = limits_owners
+        lease.is_sent = True
+        told.ino, told.limits_owners = ino, self.admission.limits_owners(lease.volume)
+        told.limit = lease.scope[0] if lease.scope else keys.OWNER * told.limits_owners
         response.lease.CopyFrom(told)
         stream.account(told.ByteSize())
 
@@ -170,7 +194,7 @@ class Lessor:
         except (FsError, CorruptState):
             self.table.drop(stream.session, (made.ino,))
         else:
-            self._send(stream, stream.frame.responses[-1], made.ino, lease, found)
+            self._send(stream, stream.frame.responses[-1], made.ino, lease, _with_records(found))
 
     @property
     def handlers(self) -> Handlers:

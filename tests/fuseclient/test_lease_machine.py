@@ -18,6 +18,7 @@ from local_meta import ROOT, LocalMeta
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
+from keelfs.client.lease import local_state
 from keelfs.core import reads
 from keelfs.core.model import CHUNK_BYTES, Inode
 from keelfs.core.ops.compact_chunk import digest
@@ -232,8 +233,9 @@ READS: Final[dict[str, Callable[[Side, Step], Any]]] = {
     "listxattr": lambda side, s: pb.ListXattr(ino=side.ino(s.one)),
 }
 OPENING: Final = frozenset(("create", "tmpfile", "open"))
-#: What a step does besides asking: close a file, let no answers to changes through for a while, give everything back.
-OTHERS: Final = ("close", "hold", "recall")
+#: What a step does besides asking: close a file, let no answers to changes through for a while, give everything back, forget
+#: the oldest entries of the leased directories.
+OTHERS: Final = ("close", "hold", "recall", "shed")
 
 
 class Beside:
@@ -287,6 +289,11 @@ class Beside:
                 side.meta.release(side.inodes[at])
         elif step.kind == "hold":
             self.leasing.meta.holding = True
+        elif step.kind == "shed":
+            held = self.leasing.meta.router.held
+            with mock.patch.object(local_state, "SHED_ENTRIES", 1):
+                for ino in list(held.state.directories):
+                    held._left(held.state.shed(ino) or (), ())
         elif step.kind == "recall":
             await self.compare()
 

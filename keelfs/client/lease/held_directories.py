@@ -20,6 +20,8 @@ from keelfs.client.lease.demand import Demand
 from keelfs.client.lease.journal import Journal
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
+from keelfs.client.lease.partial_directories import SETTLED_MAX
+from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
@@ -44,7 +46,7 @@ class HeldDirectories:
         self._link = link
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
-        self._touched: dict[int, set[int]] = {}  # by directory that is being acquired: what such changes have named meanwhile
+        self._touched: dict[object, set[int]] = {}  # for each lease or load on its way: what such changes have named meanwhile
 
     # --- taking ---
 
@@ -58,7 +60,8 @@ class HeldDirectories:
             reached = self.journal.reached(self.gate)
             if reached is not None:
                 await reached
-            request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max))
+            asked = pb.AcquireLease(ino=ino, entries_max=entries_max, partial=entries_max > footprint.WHOLE_ENTRIES_MAX)
+            request = pb.Request(acquire_lease=asked)
             self._take((await self._link.sender.send(request, change=False)).lease, self._touched[ino])
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
@@ -67,12 +70,38 @@ class HeldDirectories:
 
     async def fetch(self, kind: str, message: Any, named: list[int]) -> None:
         """Ask for what the state lacks for a change of these inodes. If the service refuses, hand them over."""
+        state = self.state
         try:
-            if owners := self.state.unreserved(kind, message):
+            if unknown := state.partial.unknown(state.store, footprint.names(kind, message)):
+                await self._load(*unknown[0])
+            elif owners := state.unreserved(kind, message):
                 await self._reserve(owners)
         except FsError as error:
             _log.debug("the service decides a change", change=kind, why=str(error))
             self.hand_over(named)
+
+    async def _load(self, ino: int, name: bytes) -> None:
+        """Get a name of a partial directory. Programs such as `rm` go through a directory in order, so the load brings the
+        next entries too: more of them while changes use them."""
+        known = self.state.partial
+        rest, settled, key = known.rests[ino], known.settled, object()
+        asked = pb.AcquireLease(ino=ino, name=name, entries_max=max(2 * rest.used - 1, 0), list_after=rest.list_after)
+        rest.used, touched = 0, self._touched.setdefault(key, set())
+        try:
+            send = partial(self._link.sender.send, pb.Request(acquire_lease=asked), change=False)
+            lease = (await self.journal.after(self.gate, send)).lease
+        finally:
+            del self._touched[key]
+        if self.state.partial.settled is not settled:
+            return  # the caller asks again
+        added = self.state.load_entries(lease)
+        settled.add((ino, name))
+        rest.used += bool(added)
+        if rest.list_after == asked.list_after:
+            known.add_to_filter(ino, lease.names)
+            rest.list_after = lease.list_after if lease.HasField("list_after") else None
+        self.hand_over(added.intersection(touched.union(*self._remote.values())) - self.state.directories.keys())
+        self.trim()
 
     async def _reserve(self, owners: set[int]) -> None:
         reserved = self.state.owners  # if the last lease ends meanwhile, the answer goes to a set that nobody uses
@@ -159,9 +188,17 @@ class HeldDirectories:
             self._give_back(ino)
 
     def trim(self) -> None:
-        """Return the least recently changed directories while the state is too large."""
-        while self.state.is_full and self.state.directories:
-            self.hand_over((next(iter(self.state.directories)),))
+        """While the state is too large, return the least recently changed directories, or the oldest files of large ones."""
+        state = self.state
+        while state.is_full and state.directories:
+            ino = next(iter(state.directories))
+            if (dropped := state.shed(ino)) is None:
+                self.hand_over((ino,))
+            else:
+                self._left(dropped, ())
+        if len(state.partial.settled) > SETTLED_MAX:
+            state.partial.unsettle()
+            self.gate = self.journal.last
 
     def reset(self, *, connected: bool) -> None:
         """A stream has ended or begun. The service recalls everything on the new one."""

@@ -1,7 +1,8 @@
 """The metadata that a mount's leases cover, and the servers' state machine on it.
 
-The state has the leased directories, all their entries, and the files whose names are all in leased directories. An entry may
-lead to an inode that is not here; then the service answers for that inode.
+The state has the leased directories, their entries, and the files whose names are all in leased directories. An entry may
+lead to an inode that is not here; then the service answers for that inode. Of a large directory, only some entries are here
+(partial_directories.py).
 
 The same operations in the same order give the same results here and at the servers. The differences are invisible to programs:
 usage is not accounted, ACLs have other numbers, removed files are forgotten at once, and packed data is inline.
@@ -13,10 +14,11 @@ applied. So they are newer than everything before, and older than their own copi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from keelfs.client.lease.local_store import LocalStore
+from keelfs.client.lease.partial_directories import PartialDirectories
 from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.data import extents
@@ -48,6 +50,8 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 DIRECTORIES_MAX: Final = 20_000
 INODES_MAX: Final = 100_000
 VARIABLE_BYTES_MAX: Final = 64 << 20
+#: A directory with twice as many entries forgets these in place of its lease.
+SHED_ENTRIES: Final = 1024
 #: Beyond this, the oldest contents of small files are dropped. The service or the object store has them.
 CONTENTS_MAX: Final = 64 << 20
 
@@ -141,6 +145,7 @@ class LocalState:
         self.store = LocalStore()
         self.directories: dict[int, bytes] = {}
         self.levels: dict[int, int] = {}
+        self.partial = PartialDirectories()
         self.inodes: set[int] = set()
         self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
         self.version = 0
@@ -148,6 +153,7 @@ class LocalState:
         self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
         self._volume = 0
+        self._may_shed = False
         self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
@@ -156,7 +162,7 @@ class LocalState:
     def is_full(self) -> bool:
         """Whether a directory has to be returned to save memory."""
         too_many = len(self.inodes) > INODES_MAX or len(self.directories) > DIRECTORIES_MAX
-        return too_many or self.store.variable_bytes > VARIABLE_BYTES_MAX
+        return too_many or self.store.variable_bytes > VARIABLE_BYTES_MAX or self.partial.is_full
 
     def inode(self, ino: int) -> Inode:
         """One of `inodes`."""
@@ -175,6 +181,8 @@ class LocalState:
 
     def lacks(self, kind: str, message: Any) -> bool:
         """Whether the mount has to ask the service before it can make a change of local inodes (HeldDirectories.fetch)."""
+        if self.partial.rests and self.partial.unknown(self.store, footprint.names(kind, message)):
+            return True
         return self.owners is not None and bool(self.unreserved(kind, message))
 
     def unreserved(self, kind: str, message: Any) -> set[int]:
@@ -191,21 +199,11 @@ class LocalState:
 
     def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
         """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
-        store, records = self.store, dict(zip(lease.keys, lease.values, strict=True))
-        for key, value in records.items():
-            if key.startswith(keys.INODE):
-                self._load_inode(codec.decode_inode(keys.number_at(key), value), records)
-            elif key.startswith(keys.LISTING):
-                ino, kind, name = codec.decode_listing(value)
-                directory.put_entry(store, lease.ino, name, ino, kind, keys.number_at(key, 9))
-                if keys.inode(ino) in records:
-                    self.names[ino] = name
-            elif not key.startswith(keys.ACL):
-                store.put(key, value)
+        self._load_records(lease.ino, dict(zip(lease.keys, lease.values, strict=True)))
         settings = Settings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
         self._accounting = _Unlimited(settings, _alone)
-        store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
+        self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
         if not lease.limits_owners:
             self.owners = None
         elif self.owners is None:
@@ -213,6 +211,38 @@ class LocalState:
         self.directories[lease.ino] = lease.limit
         self.levels[lease.ino] = LEASED_LEVELS
         self.has_limits |= bool(lease.limit)
+        self._may_shed = lease.loads
+        if lease.partial:
+            self.partial.begin(lease.ino, is_listed=False)
+
+    def load_entries(self, lease: pb.Lease) -> set[int]:
+        """Add those entries of a load whose names are unknown. For the others, the local state is newer. Returns the inodes of
+        the added entries."""
+        records = dict(zip(lease.keys, lease.values, strict=True))
+        listing = {key: records.pop(key) for key in list(records) if key.startswith(keys.LISTING)}
+        added: set[int] = set()
+        for key, value in listing.items():
+            ino, _, name = codec.decode_listing(value)
+            if directory.find(self.store, lease.ino, name) is None and not self.partial.is_absent(lease.ino, name):
+                added.add(ino)
+            else:
+                listing[key] = b""
+        files = {key: value for key, value in records.items() if key.startswith(keys.ACL) or keys.number_at(key) in added}
+        self._load_records(lease.ino, files | {key: value for key, value in listing.items() if value})
+        return added
+
+    def _load_records(self, parent: int, records: Mapping[bytes, bytes]) -> None:
+        store = self.store
+        for key, value in records.items():
+            if key.startswith(keys.INODE):
+                self._load_inode(codec.decode_inode(keys.number_at(key), value), records)
+            elif key.startswith(keys.LISTING):
+                ino, kind, name = codec.decode_listing(value)
+                directory.put_entry(store, parent, name, ino, kind, keys.number_at(key, 9))
+                if keys.inode(ino) in records:
+                    self.names[ino] = name
+            elif not key.startswith(keys.ACL):
+                store.put(key, value)
 
     def _load_inode(self, inode: Inode, records: Mapping[bytes, bytes]) -> None:
         acl, default_acl = [
@@ -232,11 +262,8 @@ class LocalState:
             del self.levels[ino]
             if not self.directories:
                 self.owners = None
-            for key, value in store.scan(keys.listings(ino)):
-                child, _, name = codec.decode_listing(value)
-                directory.delete_entry(store, ino, name, keys.number_at(key, 9))
-                if child in self.inodes and child not in self.directories:
-                    dropped += self.drop(child)
+            self.partial.end(ino)
+            dropped += self._drop_entries(ino, store.scan(keys.listings(ino)))
         inode = self.inode(ino)
         if inode.is_dir and inode.nlink and not inode.parent:
             store.delete(keys.trash(inode.volume))
@@ -248,12 +275,34 @@ class LocalState:
         self.names.pop(ino, None)
         return dropped
 
+    def shed(self, ino: int) -> list[int] | None:
+        """Forget the oldest entries of a large directory, and keep its lease. Returns the inodes that are gone. None: the
+        directory is too small, or the leader could not load them again."""
+        listing = self.store.oldest(keys.listings(ino), 2 * SHED_ENTRIES)
+        if len(listing) < 2 * SHED_ENTRIES or not self._may_shed:
+            return None
+        del listing[SHED_ENTRIES:]
+        self.partial.begin(ino, is_listed=True)
+        self.partial.add_to_filter(ino, [codec.decode_listing(value)[2] for _, value in listing])
+        self.partial.unsettle()
+        return self._drop_entries(ino, listing)
+
+    def _drop_entries(self, ino: int, listing: Iterable[tuple[bytes, bytes]]) -> list[int]:
+        dropped = []
+        for key, value in listing:
+            child, _, name = codec.decode_listing(value)
+            directory.delete_entry(self.store, ino, name, keys.number_at(key, 9))
+            if child in self.inodes and child not in self.directories:
+                dropped += self.drop(child)
+        return dropped
+
     def clear(self) -> None:
         """Forget everything."""
         self.store = LocalStore()
         self.directories.clear()
         self.owners = None
         self.levels.clear()
+        self.partial = PartialDirectories()
         self.inodes.clear()
         self.names.clear()
         self._contents.clear()

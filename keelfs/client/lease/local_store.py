@@ -8,6 +8,7 @@ orphans, digests and the delete queue.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -44,6 +45,10 @@ class LocalStore:
         group = self._groups.get(prefix[:_GROUP], ())
         found = sorted([key for key in group if key > after and key.startswith(prefix)])
         return iter([(key, self._values[key]) for key in found])
+
+    def oldest(self, group: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        """Up to `count` records with this kind and inode, in the order in which they were added."""
+        return [(key, self._values[key]) for key in islice(self._groups.get(group, ()), count)]
 
     def put(self, key: bytes, value: bytes) -> None:
         kind = key[0]

@@ -126,7 +126,7 @@ class Router:
             return self.held.gate
         changed = min(self.state.inode(ino).version, self.journal.last)
         if not request.HasField("lookup"):
-            return changed
+            return max(self.held.gate, changed) if request.HasField("readdir") else changed
         # The name leads to an inode that is not here. Only ".." also depends on the directory's newer changes.
         return max(self.held.gate, changed) if request.lookup.name == b".." else self.held.gate
 
@@ -135,9 +135,17 @@ class Router:
         answer = local_reads.ANSWERS.get(kind)
         if answer is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
             return None
+        if kind == "readdir" and message.ino in self.state.partial.rests:
+            return None
         try:
             response = answer(self.state.store, message)
         except errors.FsError as refusal:
+            if (
+                kind == "lookup"
+                and refusal.errno == errno.ENOENT
+                and not self.state.partial.is_absent(message.parent, message.name)
+            ):
+                return None
             return self._refused(refusal.errno, refusal.detail)
         except errors.CorruptState:
             return None
@@ -223,6 +231,8 @@ class Router:
         """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
         state = self.state
         if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
+            return None
+        if subdirectories and not state.partial.rests.keys().isdisjoint(subdirectories):  # are they empty?
             return None
         if namespace.NAME in (getattr(message, "name", b""), getattr(message, "name2", b"")):  # it may exist without a record
             return None

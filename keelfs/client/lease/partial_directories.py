@@ -1,0 +1,87 @@
+"""Leased directories of which a mount has only some entries, because they are large (docs/concepts/leases.md).
+
+The local state decides for a name only if it *knows* the name: it has the entry, the name is settled, or the directory's filter
+rules it out. No unanswered change has touched an unknown name, once the journal has reached the gate (held_directories.py). So
+the service answers for that name, and a change loads it first. Each load also brings a page of names for the filter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.client.cache.name_filter import NameFilter
+from keelfs.core import keys
+from keelfs.core.txn import ReadTxn
+
+#: Bounds on memory. A settled name takes about 150 bytes, and one in a filter up to 4.
+SETTLED_MAX: Final = 50_000
+FILTERED_MAX: Final = 16 << 20
+_EMPTY_FILTER: Final = 1 << 16  # as large as so many names
+
+
+@dataclass(slots=True, eq=False)
+class Rest:
+    """The entries that only the service has. `names` lacks those after the cookie `list_after`; None: it lacks none. `used`:
+    how many entries changes have used since the last load."""
+
+    list_after: int | None
+    names: NameFilter = field(default_factory=NameFilter)
+    weight: int = _EMPTY_FILTER
+    used: int = 0
+
+
+class PartialDirectories:
+    """`rests`: by directory. `settled`: names for which a missing entry means that there is none. A new set replaces it when
+    names become unknown again, which outdates the loads in progress."""
+
+    def __init__(self) -> None:
+        self.rests: dict[int, Rest] = {}
+        self.settled: set[tuple[int, bytes]] = set()
+        self._weight = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._weight > FILTERED_MAX
+
+    def begin(self, ino: int, *, is_listed: bool) -> None:
+        """A directory is partial from now on. `is_listed`: the service has no other entries than the local state."""
+        if ino not in self.rests:
+            self.rests[ino] = Rest(None if is_listed else 0)
+            self._weight += _EMPTY_FILTER
+
+    def end(self, ino: int) -> None:
+        """A lease has ended. The caller moves the gate."""
+        if (rest := self.rests.pop(ino, None)) is not None:
+            self._weight -= rest.weight
+            self.unsettle()
+
+    def unsettle(self) -> None:
+        """The caller moves the gate."""
+        self.settled = set()
+
+    def add_to_filter(self, ino: int, names: Sequence[bytes]) -> None:
+        rest = self.rests[ino]
+        for name in names:
+            rest.names.add(name)
+        rest.weight += len(names)
+        self._weight += len(names)
+
+    def is_absent(self, ino: int, name: bytes) -> bool:
+        """Whether a name without a local entry certainly does not exist."""
+        rest = self.rests.get(ino)
+        return rest is None or (ino, name) in self.settled or (rest.list_after is None and name not in rest.names)
+
+    def unknown(self, txn: ReadTxn, names: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
+        """Those of a change's names that it must load first. Settles the ones with entries, because it may remove them."""
+        found = []
+        for ino, name in names:
+            if ino not in self.rests or (ino, name) in self.settled:
+                continue
+            if txn.get(keys.dentry(ino, name)) is not None:
+                self.settled.add((ino, name))
+                self.rests[ino].used += 1
+            elif not self.is_absent(ino, name):
+                found.append((ino, name))
+        return found
