@@ -57,7 +57,7 @@ from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
-from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions
+from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.kernel.watchdog import watchdog
 from keelfs.fuseclient.passthrough.copies import CopyLimits
@@ -243,6 +243,7 @@ def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: b
     needs_opens = config.driver != "kernel" or config.passthrough_bytes or config.squash.who != "none"
     # Under a grant with users, only the server can check an open.
     wanted = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
+    wanted = wanted and is_safe_without_opens(os.uname().release)
     skips = wanted if config.worker is None else config.worker.skips_opens(attachment.snapshot, wanted=wanted)
     if skips and needs_opens:
         raise ClientError("cannot add passthrough or squashing to a running mount of a snapshot. Unmount, and mount again")

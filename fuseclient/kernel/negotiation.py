@@ -7,6 +7,7 @@ those that were left out.
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError
@@ -83,6 +84,12 @@ class Negotiated(NamedTuple):
     def has_epoch(self) -> bool:
         """Whether one notification can expire all names (Linux 6.16)."""
         return self.minor >= 44
+
+
+def is_safe_without_opens(release: str) -> bool:
+    """Whether a kernel, named as by uname(1), keeps an inode during its read-ahead although the file had no OPEN. Otherwise the
+    mount deadlocks when its own need for memory evicts that inode. Linux 6.18.3 has "fuse: fix readahead reclaim deadlock"."""
+    return not (6, 9) <= tuple(map(int, re.findall(r"\d+", release)[:3])) < (6, 18, 3)
 
 
 def needs_another_round(init: Init) -> bool:

@@ -1,9 +1,8 @@
 """The operations of the state machine, the entries that carry them, and their results.
 
 An Entry has items in the order of application. An operation is a frozen dataclass that mirrors its message in protos/meta.proto
-or protos/raft.proto; only keelfs/protocol/wire.py translates between the two.
-Names, targets and values are bytes exactly as the
-client sent them. Nothing is validated here: the operation's own module in `ops/` checks bounds and rules.
+or protos/raft.proto; only keelfs/protocol/wire.py translates between the two. Names, targets and values are bytes exactly as
+the client sent them. Nothing is validated here: the operation's own module in `ops/` checks bounds and rules.
 """
 
 from __future__ import annotations
@@ -13,8 +12,8 @@ import json
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar, dataclass_transform
 
-from keelfs.core.loaded import LoadedNode, LoadedOwner
-from keelfs.core.model import Correction, Ino, Inode, KeyChange, Limits
+from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
+from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, Inode, KeyChange, Limits
 
 _T = TypeVar("_T")
 
@@ -307,15 +306,6 @@ class CompactChunk:
     digest: bytes
     digests: bytes = b""  # of the new slice
     fills: bool = False  # the ranges may have holes and zeros
-
-
-class CopiedRange(NamedTuple):
-    """`length` bytes at `off` of `slice` were copied to `to` of a new slice."""
-
-    slice: int
-    off: int
-    length: int
-    to: int
 
 
 @_value
@@ -618,18 +608,6 @@ class Fence:
 
 
 @_value
-class LoadOrigin:
-    """Where the objects of a dump's slices are: below `prefix`, up to slice `last`. `owned`: the new volume may delete them.
-    `uuid` is that of the volume that wrote them."""
-
-    number: int
-    prefix: str
-    owned: bool
-    last: int
-    uuid: str
-
-
-@_value
 class BeginLoad:
     """Create a volume to be filled from a dump of at most `nodes_max` nodes. Repeated with the same dump, it resumes the
     load."""
@@ -659,21 +637,6 @@ class FinishLoad:
     volume: int
     batches: int
     nodes: int
-
-
-class ClonePiece(NamedTuple):
-    """A new inode with its first name, a further name of an earlier inode (neither `inode` nor contents), or more contents of
-    an earlier inode (no name)."""
-
-    number: int  # inodes of a copy are numbered from 0, its top, in the order of arrival
-    parent: int = 0  # the number of the directory that gets `name`
-    name: bytes = b""
-    inode: Inode | None = None  # owner, mode, size, times, flags; the state determines the rest
-    target: bytes = b""
-    acl: bytes = b""
-    default_acl: bytes = b""
-    xattrs: tuple[tuple[bytes, bytes], ...] = ()
-    chunks: tuple[tuple[int, bytes], ...] = ()  # index, extents
 
 
 @_value

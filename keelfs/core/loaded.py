@@ -52,3 +52,14 @@ class LoadedOwner(NamedTuple):
     kind: int  # QUOTA_USER or QUOTA_GROUP
     number: int
     limits: Limits | None
+
+
+class LoadOrigin(NamedTuple):
+    """Where the objects of a dump's slices are: below `prefix`, up to slice `last`. `owned`: the new volume may delete them.
+    `uuid` is that of the volume that wrote them."""
+
+    number: int
+    prefix: str
+    owned: bool
+    last: int
+    uuid: str

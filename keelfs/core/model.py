@@ -233,3 +233,27 @@ class Correction(NamedTuple):
     bytes: int
     files: int
     dirs: int
+
+
+class ClonePiece(NamedTuple):
+    """A new inode with its first name, a further name of an earlier inode (neither `inode` nor contents), or more contents of
+    an earlier inode (no name)."""
+
+    number: int  # inodes of a copy are numbered from 0, its top, in the order of arrival
+    parent: int = 0  # the number of the directory that gets `name`
+    name: bytes = b""
+    inode: Inode | None = None  # owner, mode, size, times, flags; the state determines the rest
+    target: bytes = b""
+    acl: bytes = b""
+    default_acl: bytes = b""
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
+    chunks: tuple[tuple[int, bytes], ...] = ()  # index, extents
+
+
+class CopiedRange(NamedTuple):
+    """`length` bytes at `off` of `slice` were copied to `to` of a new slice."""
+
+    slice: int
+    off: int
+    length: int
+    to: int

@@ -23,7 +23,7 @@ from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
-from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, Ino
+from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, CopiedRange, Ino
 from keelfs.core.ops import create_files, repack
 from keelfs.protos import meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
@@ -335,7 +335,7 @@ def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
 
 
 def _repack(m: meta_pb2.Repack) -> ops.Op:
-    copies = tuple([ops.CopiedRange(one.slice, one.off, one.len, one.to) for one in m.copies])
+    copies = tuple([CopiedRange(one.slice, one.off, one.len, one.to) for one in m.copies])
     return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)), m.digests)
 
 

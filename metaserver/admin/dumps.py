@@ -22,6 +22,7 @@ from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.errors import FsError
+from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import Volume
 from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
@@ -167,7 +168,7 @@ def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False
     own = uuid.uuid4().hex
     # A prefix that no volume's name can be: what this volume writes never meets what another one wrote.
     text = json.dumps(json.loads(fill(json.dumps(settings), own)) | {"prefix": f"{name}.{own[:8]}"})
-    origins = [ops.LoadOrigin(one.number, one.prefix, adopt and not one.borrowed, one.last, one.uuid) for one in header.origins]
+    origins = [LoadOrigin(one.number, one.prefix, adopt and not one.borrowed, one.last, one.uuid) for one in header.origins]
     return ops.BeginLoad(name, text, header.id, header.nodes_max, tuple(origins))
 
 

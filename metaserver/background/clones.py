@@ -27,11 +27,11 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine
-from keelfs.core.entry import ClonePiece, Item, Result
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import Inode
+from keelfs.core.model import ClonePiece, Inode
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots.namespace import WithSnapshots, split
 from keelfs.core.snapshots.view import SnapshotView

@@ -17,8 +17,8 @@ from keelfs.core import codec, volumes
 from keelfs.core import entry as ops
 from keelfs.core.cluster import formats
 from keelfs.core.errors import CorruptState
-from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
-from keelfs.core.model import Correction, Ino, KeyChange, Limits
+from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner, LoadOrigin
+from keelfs.core.model import ClonePiece, Correction, Ino, KeyChange, Limits
 from keelfs.protocol import wire
 from keelfs.protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 
@@ -57,7 +57,7 @@ def _raise_format(m: raft_pb2.RaiseFormat) -> ops.Op:
 
 
 def _begin_load(m: raft_pb2.BeginLoad) -> ops.Op:
-    origins = tuple([ops.LoadOrigin(one.number, one.prefix, one.owned, one.last, one.uuid) for one in m.origins])
+    origins = tuple([LoadOrigin(one.number, one.prefix, one.owned, one.last, one.uuid) for one in m.origins])
     return ops.BeginLoad(m.name, m.settings_json, m.dump, m.nodes_max, origins)
 
 
@@ -107,8 +107,8 @@ def _grow_clone(m: raft_pb2.GrowClone) -> ops.Op:
     )
 
 
-def _clone_piece(m: raft_pb2.ClonePiece) -> ops.ClonePiece:
-    return ops.ClonePiece(
+def _clone_piece(m: raft_pb2.ClonePiece) -> ClonePiece:
+    return ClonePiece(
         m.number,
         m.parent,
         m.name,

@@ -14,6 +14,7 @@ from keelfs.core import entry as e
 from keelfs.core.data import extents
 from keelfs.core.inode import acl, xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
+from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import ORIGIN_SHIFT, ZEROS, Inode, Volume
 from keelfs.core.space import quotas
 from keelfs.core.tree import acl_change, trash
@@ -50,7 +51,7 @@ class Loader:
         return self.apply(self.first_op())
 
     def first_op(self) -> e.BeginLoad:
-        origins = tuple([e.LoadOrigin(one.number, one.prefix, False, one.last, one.uuid) for one in self.header.origins])
+        origins = tuple([LoadOrigin(one.number, one.prefix, False, one.last, one.uuid) for one in self.header.origins])
         settings = json.loads(self.header.settings_json or "{}") | {"prefix": f"{self.name}.1"}
         return e.BeginLoad(self.name, json.dumps(settings), self.header.id, self.header.nodes_max, origins)
 

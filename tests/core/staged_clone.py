@@ -12,7 +12,7 @@ from keelfs.core import entry as e
 from keelfs.core import keys
 from keelfs.core.data import extents
 from keelfs.core.entry import Item, Result
-from keelfs.core.model import Ino
+from keelfs.core.model import ClonePiece, Ino
 from keelfs.core.tree import clone_admission, clone_walk
 
 
@@ -33,7 +33,7 @@ class StagedClone:
         cost = clone_admission.cost_of_copy(self.view, top)
         self.numbers = cost.files + cost.dirs
         self.used = 0
-        self.pieces: Iterator[e.ClonePiece] = clone_walk.pieces(self.view, top, cred)
+        self.pieces: Iterator[ClonePiece] = clone_walk.pieces(self.view, top, cred)
 
     def grow(self, count: int) -> Result | None:
         """The next `count` pieces; None when there are none left."""

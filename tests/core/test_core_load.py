@@ -14,7 +14,7 @@ from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.data import digests, extents
 from keelfs.core.inode.inode_flags import NOATIME, TRASH, TRASHED
-from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
+from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner, LoadOrigin
 from keelfs.core.model import (
     CHUNK_BYTES,
     FILE_SIZE_MAX,
@@ -53,7 +53,7 @@ def file(name: bytes = b"f", size: int = 5, **fields: object) -> Node:
 
 def begun(nodes_max: int = 10) -> tuple[World, int]:
     world = World()
-    made = world.serve(e.BeginLoad("new", "{}", "d1", nodes_max, (e.LoadOrigin(0, "old", False, 99, "f00d"),)))
+    made = world.serve(e.BeginLoad("new", "{}", "d1", nodes_max, (LoadOrigin(0, "old", False, 99, "f00d"),)))
     assert not made.errno, made
     return world, made.first
 
@@ -224,8 +224,8 @@ def test_times_that_nanoseconds_cannot_hold_come_along() -> None:
     check_reload(world.txn)
 
 
-def origins(*numbers: int) -> tuple[e.LoadOrigin, ...]:
-    return tuple([e.LoadOrigin(number, f"p{number}", False, 99, "f00d") for number in numbers])
+def origins(*numbers: int) -> tuple[LoadOrigin, ...]:
+    return tuple([LoadOrigin(number, f"p{number}", False, 99, "f00d") for number in numbers])
 
 
 @pytest.mark.parametrize(

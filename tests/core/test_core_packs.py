@@ -14,7 +14,7 @@ from keelfs.core import invariants, keys, reads
 from keelfs.core.data import digests, extents
 from keelfs.core.data.slices import further_owners
 from keelfs.core.entry import ROOT
-from keelfs.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, Ino
+from keelfs.core.model import CHUNK_BYTES, SPILL_CHUNK_MAX, SPILL_MAX, CopiedRange, Ino
 from keelfs.core.repair.plan import plan
 from keelfs.core.repair.steps import steps
 
@@ -164,7 +164,7 @@ def test_ordinary_commits_keep_the_inline_limit_of_a_chunk() -> None:
 
 def repack(s: Scene, *files: Ino) -> e.Result:
     """Move bytes 100 to 350 of the pack to a new slice."""
-    return s.world.send(e.Repack(s.number(), 250, (e.CopiedRange(s.pack, 100, 250, 0),), tuple((ino, 0) for ino in files)))
+    return s.world.send(e.Repack(s.number(), 250, (CopiedRange(s.pack, 100, 250, 0),), tuple((ino, 0) for ino in files)))
 
 
 def test_repacking_changes_only_the_place_of_the_copied_bytes(s: Scene) -> None:
@@ -182,7 +182,7 @@ def test_repacking_changes_only_the_place_of_the_copied_bytes(s: Scene) -> None:
 def test_what_cannot_be_repacked(s: Scene) -> None:
     s.fill()
     assert repack(s, s.a).errno == errno.ENOENT
-    copies, chunks = (e.CopiedRange(s.pack, 100, 100, 0),), ((s.b, 0),)
+    copies, chunks = (CopiedRange(s.pack, 100, 100, 0),), ((s.b, 0),)
     for number, size in ((s.number(), 99), (s.number(), CHUNK_BYTES + 1), (s.pack, 100), (s.pack + 1000, 100)):
         assert s.world.send(e.Repack(number, size, copies, chunks)).errno == errno.EINVAL
 
@@ -214,7 +214,7 @@ def test_a_repair_does_not_spread_one_wrong_size_over_a_pack(s: Scene, size: int
 def test_a_repack_skips_a_file_that_is_gone_and_keeps_the_digests(s: Scene) -> None:
     s.fill()
     new = s.number()
-    op = e.Repack(new, 300, (e.CopiedRange(s.pack, 0, 300, 0),), ((Ino(999), 0), (s.a, 0), (s.b, 0), (s.c, 0)), bytes(32))
+    op = e.Repack(new, 300, (CopiedRange(s.pack, 0, 300, 0),), ((Ino(999), 0), (s.a, 0), (s.b, 0), (s.c, 0)), bytes(32))
     assert s.world.do(op).count == 3
     assert (digests.of_slice(s.world.txn, new), s.queued()) == (bytes(32), [s.pack])
     assert s.world.do(op).errno == errno.EINVAL, "the new slice is in use"
@@ -226,7 +226,7 @@ def test_a_repack_of_several_chunks_is_bounded_by_their_extents(s: Scene, monkey
     def repacked(limit: int, *files: Ino) -> int:
         monkeypatch.setattr("keelfs.core.ops.repack.EXTENTS_MAX", limit)
         chunks = tuple([(ino, 0) for ino in files])
-        return s.world.do(e.Repack(s.number(), 300, (e.CopiedRange(s.pack, 0, 300, 0),), chunks)).errno
+        return s.world.do(e.Repack(s.number(), 300, (CopiedRange(s.pack, 0, 300, 0),), chunks)).errno
 
     assert (repacked(1, s.a, s.b), repacked(2, s.a, s.b), repacked(0, s.c)) == (errno.E2BIG, 0, 0)
 
@@ -235,6 +235,6 @@ def test_a_repack_of_inline_slices_lowers_the_charge(s: Scene) -> None:
     slices = [s.inline(at, 4096) for at in range(8)]  # each keeps 4,096 bytes in the state, of which few are visible
     assert s.commit(s.a, *slices) == 0
     before = reads.getattr(s.world.txn, s.a)
-    copies = tuple([e.CopiedRange(one.slice, 0, 4096, 4096 * at) for at, one in enumerate(slices)])
+    copies = tuple([CopiedRange(one.slice, 0, 4096, 4096 * at) for at, one in enumerate(slices)])
     assert s.world.do(e.Repack(s.number(), 8 * 4096, copies, ((s.a, 0),))).count == 1
     assert reads.getattr(s.world.txn, s.a).allocated == before.size < before.allocated

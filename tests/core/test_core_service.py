@@ -16,7 +16,7 @@ from keelfs.core import entry as e
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item, Result
 from keelfs.core.lock.locks import F_WRLCK
-from keelfs.core.model import CLOSING, ORIGIN_SHIFT, Correction, Ino, Limits
+from keelfs.core.model import CLOSING, ORIGIN_SHIFT, ClonePiece, Correction, Ino, Limits
 from keelfs.core.ops import clone, destroy_volume, session, set_quota
 from keelfs.core.space import quotas
 from keelfs.core.tree import inode_removal
@@ -267,7 +267,7 @@ def test_a_step_of_a_clone_must_fit_the_copy_so_far() -> None:
     world = script.world
     top, file = StagedClone(world, script.ino("/d"), world.root, b"copy").pieces
 
-    def step(at: int, *pieces: e.ClonePiece, numbers: int = 3) -> int:
+    def step(at: int, *pieces: ClonePiece, numbers: int = 3) -> int:
         return world.serve(e.GrowClone(world.session, 1, world.volume, numbers, at, pieces)).errno
 
     assert [step(0), step(0, top, numbers=0), step(0, top, file, numbers=1)] == [errno.EINVAL] * 3
@@ -275,7 +275,7 @@ def test_a_step_of_a_clone_must_fit_the_copy_so_far() -> None:
     assert step(0, top, file) == 0
     assert step(2, file._replace(number=2)) == errno.EEXIST
     assert step(2, file._replace(number=2, parent=1)) == errno.EEXIST
-    assert step(2, e.ClonePiece(2, 0, b"link")) == errno.ENOENT
+    assert step(2, ClonePiece(2, 0, b"link")) == errno.ENOENT
     assert world.serve(e.DropClone(world.session, 1)) == Result(count=1)
 
 
@@ -319,14 +319,14 @@ def test_a_step_of_a_clone_is_charged_for_all_its_inodes_and_for_later_chunks() 
     world = script.world
     top, file = StagedClone(world, script.ino("/d"), world.root, b"copy").pieces
 
-    def step(at: int, *pieces: e.ClonePiece) -> int:
+    def step(at: int, *pieces: ClonePiece) -> int:
         return world.serve(e.GrowClone(world.session, 1, world.volume, 2, at, pieces)).errno
 
     script.run("quota u7 inodes=3")
     assert step(0, top, file) == errno.EDQUOT
     script.run("quota u7 inodes=4 bytes=12288")
     assert step(0, top, file._replace(chunks=())) == 0
-    assert step(2, e.ClonePiece(1, chunks=file.chunks)) == errno.EDQUOT
+    assert step(2, ClonePiece(1, chunks=file.chunks)) == errno.EDQUOT
     script.run("quota u7 inodes=4 bytes=16384")
-    assert step(2, e.ClonePiece(1, chunks=file.chunks)) == 0
+    assert step(2, ClonePiece(1, chunks=file.chunks)) == 0
     assert invariants.check(world.txn) == []

@@ -22,7 +22,7 @@ from keelfs.core.cluster import formats
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item, Result
 from keelfs.core.inode import acl, ancestors, inode_flags
-from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Ino, Inode, KeyChange, Limits
+from keelfs.core.model import CHUNK_BYTES, ZEROS, CopiedRange, Extent, Ino, Inode, KeyChange, Limits
 from keelfs.core.ops import compact_chunk, fallocate, repair, sweep
 from keelfs.core.repair import plan
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
@@ -149,7 +149,7 @@ class Run:
     def repack(self) -> e.Op:
         some = self.chunks()[:3]
         sizes = {one.slice: one.size for _, _, row in some for one in row[:2]}
-        copies = tuple([e.CopiedRange(number, 0, size, 1000 * at) for at, (number, size) in enumerate(sizes.items())])
+        copies = tuple([CopiedRange(number, 0, size, 1000 * at) for at, (number, size) in enumerate(sizes.items())])
         return e.Repack(next(self.slices), 10_000, copies, tuple([one[:2] for one in some]), bytes(32))
 
     def rewrite(self) -> e.Op:

@@ -17,6 +17,7 @@ from keelfs.admin.stores.garbage import needed
 from keelfs.core import entry as e
 from keelfs.core import invariants, reads
 from keelfs.core.entry import ROOT, Item
+from keelfs.core.model import CopiedRange
 from keelfs.core.ops.compact_chunk import digest
 from keelfs.metaserver.replica import slices_in_use
 from keelfs.objects.garbage import Kind, Needed
@@ -97,7 +98,7 @@ class Garbage(RuleBasedStateMachine):
         number %= self.given + 2
         row = reads.read_slices(self.world.txn, self.files[which], 0, 1).chunks.get(0, [])
         if self.judge().kind(number) is not Kind.LIVE:
-            copies = tuple(e.CopiedRange(one.slice, one.off, one.length, one.pos) for one in row)
+            copies = tuple(CopiedRange(one.slice, one.off, one.length, one.pos) for one in row)
             self.send(client, e.Repack(number, 100, copies, tuple((self.files[one], 0) for one in named)))
 
     @rule(client=CLIENT, which=WHICH, to=WHICH, at=AT, append=st.booleans())

@@ -12,6 +12,7 @@ from test_filesystem_names import answer
 from keelfs.client import snapshot_calls
 from keelfs.client.session.terms import Terms
 from keelfs.client.snapshot_calls import LISTINGS_MAX, SnapshotCalls
+from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
 
 NAMES = [b"n%d" % number for number in range(400)]
 
@@ -52,3 +53,8 @@ async def test_only_the_files_that_were_read_last_stay_open(meta: LocalMeta, mon
     for ino in (a, b, a, c, a, b):
         await answer(calls.read(ino, 0, 0, 10))
     assert opened == [a, b, c, b]
+
+
+def test_kernels_that_can_deadlock_without_opens_keep_them() -> None:
+    assert all(map(is_safe_without_opens, ("5.4.0", "6.8.0-51-generic", "6.18.3", "7.3.0-fc")))
+    assert not any(map(is_safe_without_opens, ("6.9-rc1", "6.14.0-37-generic", "6.18.2")))

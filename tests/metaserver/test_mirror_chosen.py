@@ -18,6 +18,7 @@ from keelfs.core.cluster.chosen import Chosen, Part, directories, of_volume
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item
 from keelfs.core.errors import FsError
+from keelfs.core.model import CopiedRange
 from keelfs.metaserver.mirror.mirror_store import Copying
 from keelfs.metaserver.replica.slices_in_use import pieces
 from tests.core.core_world import World
@@ -219,8 +220,8 @@ def test_a_pack_is_copied_once_if_any_of_its_files_is_chosen() -> None:
     files = [site.made(e.Create(parent, name, 0o644, 0, True, ROOT)) for parent, name in zip(parents, NAMES, strict=True)]
     for at, ino in enumerate(files):
         site.record(e.CommitSlices(ino, (e.NewSlice(0, 0, 7, SIZE, at, 1, joins=at > 0),), 0, False))
-    site.record(e.Repack(8, 3, (e.CopiedRange(7, 0, 3, 0),), tuple((ino, 0) for ino in files)))
-    site.record(e.Repack(9, 1, (e.CopiedRange(8, 0, 1, 0),), ((files[0], 0),)))
+    site.record(e.Repack(8, 3, (CopiedRange(7, 0, 3, 0),), tuple((ino, 0) for ino in files)))
+    site.record(e.Repack(9, 1, (CopiedRange(8, 0, 1, 0),), ((files[0], 0),)))
     told = site.copying.arrived(site.position)
     assert (told.slices, told.sizes) == ([7, 8], [SIZE, 3])
 

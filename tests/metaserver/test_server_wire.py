@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.model import Ino, Inode
+from keelfs.core.loaded import LoadOrigin
+from keelfs.core.model import ClonePiece, CopiedRange, Ino, Inode
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.serving.queries import QUERIES
 from keelfs.metaserver.session import cache_interest
@@ -81,7 +82,7 @@ PLACES = st.lists(st.tuples(U32, U32), max_size=5).map(tuple)
 COMPACT = st.builds(ops.CompactChunk, U64, U32, U64, PLACES, st.binary(max_size=32))
 SLICE = st.builds(ops.NewSlice, U32, U32, U64, U32, U32, U32, st.binary(max_size=20), st.booleans())
 COMMIT = st.builds(ops.CommitSlices, U64, st.lists(SLICE, max_size=4).map(tuple), I64, *[st.booleans()] * 3)
-COPIES = st.lists(st.builds(ops.CopiedRange, U64, U32, U32, U32), max_size=3).map(tuple)
+COPIES = st.lists(st.builds(CopiedRange, U64, U32, U32, U32), max_size=3).map(tuple)
 REPACK = st.builds(ops.Repack, U64, U32, COPIES, st.lists(st.tuples(U64, U32), max_size=3).map(tuple))
 
 
@@ -132,7 +133,7 @@ INODE = st.builds(
 )
 PAIRS = st.lists(st.tuples(U32, st.binary(max_size=9)), max_size=3).map(tuple)
 PIECE = st.builds(
-    ops.ClonePiece,
+    ClonePiece,
     *(U64, U64, NAME, st.none() | INODE, NAME, NAME, NAME),
     st.lists(st.tuples(NAME, NAME), max_size=3).map(tuple),
     PAIRS,
@@ -168,9 +169,9 @@ SERVICE_OPS = st.one_of(
     st.builds(
         ops.BeginLoad,
         *(st.text(max_size=20), st.text(max_size=20), st.text(max_size=20), U64),
-        st.lists(
-            st.builds(ops.LoadOrigin, U32, st.text(max_size=20), st.booleans(), U64, st.text(max_size=20)), max_size=3
-        ).map(tuple),
+        st.lists(st.builds(LoadOrigin, U32, st.text(max_size=20), st.booleans(), U64, st.text(max_size=20)), max_size=3).map(
+            tuple
+        ),
     ),
     st.builds(ops.FinishLoad, U64, U64, U64),
 )

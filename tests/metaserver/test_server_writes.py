@@ -12,6 +12,7 @@ from instant_log import settle
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.entry import Item, Result
+from keelfs.core.model import ClonePiece
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
@@ -117,7 +118,7 @@ async def test_the_hint_is_what_the_payload_decodes_to():
 async def test_a_large_step_of_a_clone_has_an_entry_of_its_own():
     log = SlowLog()
     writes = Writes(log, Clock(5), entry_bytes=3000)
-    piece = ops.ClonePiece(0, acl=bytes(1000), chunks=((0, bytes(1000)),))
+    piece = ClonePiece(0, acl=bytes(1000), chunks=((0, bytes(1000)),))
     writes.submit(Item(1, 1, 0, ops.GrowClone(1, 1, 0, 1, 0, (piece,), ((7, bytes(1000)),))), None, lambda _: None, 0)
     submit(writes, 2)
     await turn()

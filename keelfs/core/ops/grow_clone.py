@@ -21,12 +21,12 @@ from keelfs.core.context import Context, load_volume
 from keelfs.core.data import extents
 from keelfs.core.data.extents import Held
 from keelfs.core.data.slices import regain
-from keelfs.core.entry import ClonePiece, GrowClone, Result
+from keelfs.core.entry import GrowClone, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of
-from keelfs.core.model import FIRST_COOKIE, Ino, Inode
+from keelfs.core.model import FIRST_COOKIE, ClonePiece, Ino, Inode
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 

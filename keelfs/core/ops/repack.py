@@ -20,9 +20,9 @@ from keelfs.core.data import digests, extents, slice_leases
 from keelfs.core.data.extents import Held
 from keelfs.core.data.slice_uses import Use
 from keelfs.core.data.slices import chunk_at, put_chunk, release, share
-from keelfs.core.entry import CopiedRange, Repack, Result
+from keelfs.core.entry import Repack, Result
 from keelfs.core.errors import FsError
-from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Inode
+from keelfs.core.model import CHUNK_BYTES, ZEROS, CopiedRange, Extent, Inode
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from keelfs.core.context import load_in
 from keelfs.core.data import extents
-from keelfs.core.entry import Clone, ClonePiece
+from keelfs.core.entry import Clone
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
 from keelfs.core.inode.permission import EXEC, require
 from keelfs.core.inode.usage import Cost, charged, cost_of
-from keelfs.core.model import Inode
+from keelfs.core.model import ClonePiece, Inode
 from keelfs.core.naming import MAKE
 from keelfs.core.space import quotas
 from keelfs.core.space.quotas import Headroom

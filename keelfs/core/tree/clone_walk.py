@@ -19,12 +19,12 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.context import load_known
 from keelfs.core.data import extents
-from keelfs.core.entry import ClonePiece, Cred
+from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl_store, xattrs
 from keelfs.core.inode.inode_flags import PRIVILEGED, UNOWNED
 from keelfs.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
-from keelfs.core.model import Inode
+from keelfs.core.model import ClonePiece, Inode
 from keelfs.core.txn import ReadTxn
 
 #: An inode whose attributes and extents are larger is split into several pieces.
