@@ -165,16 +165,21 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
         inherited = {parent.ino: parent.attribute_bytes for parent in find_all(txn, parents(kind, message))}
         return sum([CHANGE_BYTES + file.data.len + inherited.get(file.parent, 0) for file in message.files[:FILES_MAX]])
     cost = CHANGE_BYTES
-    for parent in find_all(txn, parents(kind, message)):
-        cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
+    if kind == "commit_slices":
+        for piece in message.slices:
+            cost += piece.len + 2 * EXTENT_CHARGE
+        return cost * _times_counted(find(txn, message.ino))
+    for field in FIELDS[kind].parents:
+        if (parent := find(txn, getattr(message, field))) is not None:
+            cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
+    if kind in CREATING:
+        return cost
     if kind == "rename" and message.parent != message.parent2:
         cost += sum(map(bytes_of, find_all(txn, [entry.ino for entry in entries(txn, kind, message)])))
     named = find_all(txn, inodes(kind, message))
     if kind == "link":
         return cost + sum(map(bytes_of, named))
-    if kind == "commit_slices":
-        cost += sum([piece.len + 2 * EXTENT_CHARGE for piece in message.slices])
-    elif kind == "compact_chunk" and message.fills:
+    if kind == "compact_chunk" and message.fills:
         cost += sum(message.len)
     elif kind == "setxattr":
         cost += len(message.value)
@@ -184,7 +189,12 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
         cost += message.length
     elif kind == "copy_range" and named:
         cost += min(message.length, named[0].size)
-    return cost * max([1, *(one.nlink for one in named if not one.is_dir)])  # a file counts in each directory with its name
+    return cost * max([1, *map(_times_counted, named)])
+
+
+def _times_counted(inode: Inode | None) -> int:
+    """A file counts in each directory with its name."""
+    return 1 if inode is None or inode.nlink < 2 or inode.is_dir else inode.nlink
 
 
 def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
@@ -195,8 +205,10 @@ def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
         files = message.files[:FILES_MAX]
         given = [file.uid for file in files if file.HasField("uid")] + [GROUP + one.gid for one in files if one.HasField("gid")]
         return given + [owner for parent in parents(kind, message) for owner in _creators(find(txn, parent), message.cred)]
-    changed = [message.ino2] if kind == "copy_range" else inodes(kind, message)
-    return owners_of(find_all(txn, changed)) + (new_owners(message) if kind == "setattr" else [])
+    if kind in ("commit_slices", "copy_range"):
+        file = find(txn, message.ino2 if kind == "copy_range" else message.ino)
+        return [] if file is None else [file.uid, GROUP + file.gid]
+    return owners_of(find_all(txn, inodes(kind, message))) + (new_owners(message) if kind == "setattr" else [])
 
 
 def _creators(parent: Inode | None, cred: Any) -> list[int]:

@@ -198,9 +198,10 @@ class QuotaReservation:
         return (directory, fields.uid, fields.gid)
 
     def _cover(self, file: OpenFile, pool: Pool) -> Cover:
-        attr = self.attr_of(file.ino)
-        dense = attr is not None and not file.dirty and data_bytes_of(attr) == units(size_of(attr))
-        made = self._covers[file.ino] = Cover(pool, size_of(attr) % UNIT if attr is not None and dense else 0)
+        attr, tail = self.attr_of(file.ino), 0
+        if attr is not None and (size := size_of(attr)) and not file.dirty and data_bytes_of(attr) == units(size):
+            tail = size % UNIT
+        made = self._covers[file.ino] = Cover(pool, tail)
         return made
 
     def _draw(self, cover: Cover, growth: int) -> bool:

@@ -241,7 +241,7 @@ class Router:
         if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
             return None
         cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
-        if state.has_limits and any(map(self._is_limited, named)):
+        if state.owners is not None or (state.has_limits and any(map(self._is_limited, named))):
             cost_bytes = footprint.cost_bytes(state.store, kind, message)
         return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
 
