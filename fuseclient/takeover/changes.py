@@ -174,8 +174,10 @@ class RecordedChanges:
             return
         if not response.errno:
             for one in (*change.parts, change):  # a batch goes last: a successor would send the parts that it leaves
-                is_open = one.unique in self._requests.open
-                self._took_effect(one, (one.response or response.SerializeToString()) if is_open else b"")
+                if one.unique in self._requests.open:
+                    self._took_effect(one, one.response or response.SerializeToString())
+                elif not one.response:  # under a lease, a commit's record has dropped its writes already
+                    self._took_effect(one, b"")
                 self._drop(one)
             return
         if change.parts:  # the replay sends them
