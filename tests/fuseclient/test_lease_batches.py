@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -154,3 +155,36 @@ async def test_a_batch_uses_up_the_quota_that_its_files_have_reserved(both: Scen
         await both.one.write(f"d/{name}", PACKED)
     await both.one.sync()
     assert (sent[-1], held - reservations.held) == (2, 2 * 12288)
+
+
+async def test_the_service_holds_an_open_file_of_a_batch(both: Scene) -> None:
+    """Otherwise another mount could delete it while this one is cut off."""
+    fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
+    leader = both.harness.server.leader_state
+    async with both.away(is_heard=True):
+        both.one.meta.router.journal.hurry()
+        await until(lambda: b"f" in both.at_server("d"))
+        assert leader.tables.open_files.held(ino)
+    await close(fs, ino, fh)
+    await until(lambda: not leader.tables.open_files.held(ino))
+
+
+async def test_a_new_file_is_open_until_its_last_hold_ends(both: Scene) -> None:
+    fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
+    both.one.meta.hold(ino)  # as a repeated lookup does
+    both.one.meta.release(ino)
+    await both.one.sync()
+    await write(fs, ino, fh, 0, PACKED)
+    await close(fs, ino, fh)
+    assert reads.resolve(both.harness.server.store, fs.root, b"d/f").size == len(PACKED)
+
+
+async def test_a_squashed_root_clears_the_set_id_bits_of_a_small_file(both: Scene) -> None:
+    """The service will, so the mount must not show them."""
+    fs, attachment = both.one.fs, both.one.meta.attachment
+    terms = replace(attachment.terms, users=(USER.uid,), groups=(USER.gid,), squash=True)
+    both.one.meta.attachment = replace(attachment, terms=terms)
+    attr, opened = await fs.io.create(*await both.one.place("d/f"), 0o4755, 0, os.O_RDWR, USER)
+    await write(fs, attr.ino, opened.fh, 0, b"x")
+    await close(fs, attr.ino, opened.fh)
+    assert (await both.one.find("d/f")).fields.mode == 0o100755

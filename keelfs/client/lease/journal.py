@@ -303,6 +303,9 @@ class Journal:
             for change in changes:
                 self._ship(change.request, [change])
         else:
+            # Unlike a create, a batch opens nothing. If the lease is revoked, the service must still keep the open files.
+            if opened := [file.ino for file in request.create_files.files if self._link.session.is_open(file.ino)]:
+                self._sender.send_frame(pb.ClientFrame(opened=opened))
             self.on_batch([change.request for change in changes])
             self._ship(request, changes)
 

@@ -193,7 +193,7 @@ class MetaClient:
 
     def release(self, ino: int) -> None:
         self.sender.release(ino)
-        if self.router is not None:
+        if self.router is not None and not self.session.is_open(ino):
             self.router.released(ino)
 
     def make_conditional(self, versions: dict[int, int]) -> None:
@@ -225,6 +225,8 @@ class MetaClient:
 
     def commit_here(self, request: pb.Request) -> pb.Response | None:
         """Apply a commit under a lease. None: it would have to wait, or is refused; use `change` then."""
+        if self.attachment.terms.squash:
+            self.attachment.terms.map_user(request, change=True)
         return None if self.router is None else self.router.commit_here(request)
 
     def write_back_bytes(self, ino: int) -> int:
