@@ -181,7 +181,7 @@ class RecordedChanges:
                 self._drop(one)
             return
         if change.parts:  # the replay sends them
-            self.unsent |= {id(part.request): part for part in change.parts}
+            self._take_apart(change)
         elif change.response:  # it is sent again, or set aside
             change.seq = 0
             self.unsent[id(change.request)] = change
@@ -190,6 +190,17 @@ class RecordedChanges:
         elif response.errno == errno.ESTALE:
             self._failed(change)
         self._drop(change)
+
+    def _take_apart(self, batch: RecordedChange) -> None:
+        """The parts were recorded before their pack was stored. They must refer to it now, because later commits join it."""
+        packed = {file.ino: file.data for file in batch.request.create_files.files if not file.data.data}
+        for part in batch.parts:
+            self.unsent[id(part.request)] = part
+            commit = part.request.commit_slices
+            if commit.ino in packed:
+                commit.spills = False
+                commit.slices[0].CopyFrom(packed[commit.ino])
+                self._record(part)
 
     def set_aside(self, requests: list[pb.Request]) -> None:
         """Those of these changes that are not applied never will be."""

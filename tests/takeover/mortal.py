@@ -6,6 +6,7 @@ A step is whatever another process can see: a request read, a record written or 
 COUNTERS is a file with two numbers. Each step counts down the first that is not 0, and the worker dies when that reaches 0.
 
 Every worker dies at a lookup of POISON. With OLD_KERNEL in the environment, the mount does not ask for FUSE_NOTIFY_RESEND.
+The service refuses a batch with a file named REFUSED, but not its single changes.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 POISON: Final = "poison"
+REFUSED: Final = "refused"
 OLD_KERNEL: Final = "KEEL_TEST_OLD_KERNEL"
 
 
@@ -25,6 +27,7 @@ def main() -> None:
     import keelfs.cli.main
     import keelfs.fuseclient.mount
     from keelfs.client.files.namespace import Namespace
+    from keelfs.client.session.sender import RequestSender
     from keelfs.fuseclient.kernel import loop
     from keelfs.fuseclient.kernel.negotiation import WANTED
     from keelfs.fuseclient.kernel.protocol import InitFlag
@@ -46,6 +49,12 @@ def main() -> None:
         if name == POISON.encode():
             os.kill(os.getpid(), signal.SIGKILL)
 
+    def spoil(sender: RequestSender, request: Any) -> None:
+        for file in request.create_files.files:
+            if file.name == REFUSED.encode():
+                file.name = b""
+
+    wrap(RequestSender, "write_back", before=spoil)
     for owner, name in ((Slots, "put"), (Slots, "drop"), (loop, "_write"), (ClientStream, "write")):
         wrap(owner, name, after=step)
     wrap(RecordingDriver, "_receive", before=step)

@@ -15,6 +15,7 @@ import pytest
 
 from tests.cluster import Cluster
 from tests.takeover.held import Mortal, mounted, require_clean
+from tests.takeover.mortal import REFUSED
 from tests.waiting import wait_for
 
 #: Gets a new directory, and the same on another mount. It prepares, yields, makes the calls, yields, and checks.
@@ -59,6 +60,18 @@ def batch(here: Path, there: Path) -> Iterator[None]:
     assert {path.name: path.read_bytes() for path in there.iterdir()} == {"a": SMALL, "b": PACKED}
     yield
     assert sorted(os.listdir(here)) == ["a", "b"]
+
+
+def refused_batch(here: Path, there: Path) -> Iterator[None]:
+    """One of its files stays open, and a rename and another batch follow it."""
+    yield
+    (here / "a").write_bytes(PACKED)
+    with (here / REFUSED).open("wb", buffering=0) as file:
+        (here / "a").rename(here / "b")
+        (here / "a").write_bytes(SMALL)
+        file.write(PACKED[1:])
+    yield
+    assert {path.name: path.read_bytes() for path in there.iterdir()} == {"a": SMALL, "b": PACKED, REFUSED: PACKED[1:]}
 
 
 def link_and_remove(here: Path, there: Path) -> Iterator[None]:
@@ -203,8 +216,9 @@ def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
 
 
 @pytest.mark.soak
-def test_death_at_every_step_of_a_batch(mortal: Mortal) -> None:
-    die_at_steps(mortal, batch, itertools.count(1), twice=False)
+@pytest.mark.parametrize("case", [batch, refused_batch], ids=lambda case: case.__name__)
+def test_death_at_every_step_of_a_batch(mortal: Mortal, case: Case) -> None:
+    die_at_steps(mortal, case, itertools.count(1), twice=False)
 
 
 @pytest.mark.soak
