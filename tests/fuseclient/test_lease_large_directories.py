@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from lease_scene import Scene, scene
 from local_mount import USER
+from test_filesystem_files import close, write
 from test_filesystem_names import answer
 from test_lease_two_mounts import change_and_look
 
@@ -84,6 +86,23 @@ async def test_others_see_the_change_of_a_file_that_was_loaded_later(both: Scene
     await both.one.write("d/moved", b"longer than before")
     assert await both.one.holds("d/moved")
     assert (await answer(both.two.fs.attributes.getattr(ino, None))).fields.size == len(b"longer than before")
+
+
+async def test_a_listing_brings_no_contents_that_the_journal_has_replaced(both: Scene) -> None:
+    one = both.one
+    for name in ("old7", "old8"):
+        await one.rename(f"d/{name}", f"d/{name}.loaded")
+    await one.sync()
+    both.store.open.clear()
+    for name, data in (("old8", bytes(9000)), ("old7", b"new7")):  # the second waits for the pack of the first
+        ino = await one.ino(f"d/{name}.loaded")
+        opened = await answer(one.fs.io.open(ino, os.O_WRONLY, USER))
+        await write(one.fs, ino, opened.fh, 0, data)
+        await close(one.fs, ino, opened.fh)
+    await one.fs.listings.with_maps(await one.ino("d"))
+    both.store.open.set()
+    await both.two.find("d/missing")  # recalls the lease
+    assert await one.read("d/old7.loaded") == b"new7"
 
 
 async def test_a_directory_without_local_entries_is_not_empty(both: Scene) -> None:
