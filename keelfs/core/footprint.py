@@ -212,7 +212,9 @@ def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
 
 
 def _creators(parent: Inode | None, cred: Any) -> list[int]:
-    return [cred.uid, GROUP + (parent.gid if parent is not None and parent.mode & stat.S_ISGID else cred.gid)]
+    """Always with the caller's group: the leader may not know yet that the directory is setgid."""
+    inherited = [GROUP + parent.gid] if parent is not None and parent.mode & stat.S_ISGID else []
+    return [cred.uid, GROUP + cred.gid, *inherited]
 
 
 def owners_of(found: list[Inode]) -> list[int]:

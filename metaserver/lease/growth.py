@@ -119,11 +119,12 @@ class GrowthLimits:
 
     def _take_window(self, session: int, subtree: Subtree, seq: int, cost: int, owners: Scope) -> None:
         """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is
-        headroom."""
+        headroom. A recalled one may be older than the first quota of a user or group, and have reserved none."""
         window, table = self._windows[session], self._table
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return
-        if table.count(session) and not table.is_late(session) and not table.headroom.reserved(session) >= set(owners):
+        is_reserved = table.headroom.reserved(session) >= set(owners)
+        if table.may_go_on(session) and not is_reserved:
             raise FsError(errno.EDQUOT, "the journal charges a user or group that the mount has not reserved")
         if not window.pending:
             window.owners.clear()
@@ -132,7 +133,7 @@ class GrowthLimits:
         window.owners.update(owners)
         pending = window.pending_bytes + cost
         exceeds = pending + window.spent_bytes > footprint.WINDOW_BYTES
-        if exceeds or not table.count(session):  # otherwise its headroom is kept
+        if exceeds or not (is_reserved and table.count(session)):  # otherwise its headroom is kept
             scope = (*table.headroom.scope(subtree.volume, (subtree.top,)), *window.owners)
             others = table.headroom.displaced(scope, pending) - {session}
             if others and exceeds:

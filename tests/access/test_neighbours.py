@@ -105,6 +105,13 @@ async def test_a_journal_cannot_take_the_room_that_another_has_reserved_for_a_us
         assert (await journal(eve, pb.Fallocate(ino=ino_of(made), length=450 * MIB))).errno == errno.ENOSPC
 
 
+async def test_a_journal_survives_the_first_quota_of_a_user(street: Street) -> None:
+    """The lease was granted after the admin call had given up, so the mount knew of no owners to reserve."""
+    await lease(street.bob)
+    await street.site.apply(ops.SetQuota(street.admin.attached.volume_id, ops.QUOTA_USER, 7, Limits(bytes=500 * MIB)))
+    await street.assert_bob_can_write()
+
+
 async def test_a_session_reserves_a_bounded_number_of_owners(street: Street) -> None:
     eve, root = street.hostile, street.hostile.attached.root
     assert (await eve.ask(pb.AcquireLease(ino=root, owners=[1]))).errno == errno.EAGAIN  # it has no lease

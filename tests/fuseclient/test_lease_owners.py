@@ -20,7 +20,9 @@ from keelfs.core.entry import QUOTA_GROUP, QUOTA_USER, SetAttrValid
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.metaserver.lease import headroom
+from keelfs.metaserver.serving.requests import Requests
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 MIB: Final = 1 << 20
 ANN, BEN = Caller(7, 70, 1), Caller(8, 80, 2)
@@ -142,6 +144,37 @@ async def test_owners_stay_reserved_only_as_long_as_a_lease(both: Scene) -> None
     await both.two.read("held/first")
     assert both.one.meta.router.state.owners is None
     assert not both.harness.server.leader_state.leases.headroom.reserved(both.one.meta.session_id)
+
+
+async def test_owners_are_reserved_again_if_a_lease_overtakes_the_end_of_the_last_one(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
+    one, answers, give = both.one, [], Requests._return_result
+    await one.mkdir("last")
+    await one.write("last/f", who=ANN)
+    await one.unlink("last/f")
+    await one.sync()
+    with monkeypatch.context() as patch:  # as if another mount were slow to acknowledge
+        patch.setattr(Requests, "_return_result", lambda *args: answers.append(args))
+        removing = asyncio.ensure_future(one.meta.change(pb.Request(rmdir={"parent": one.fs.root, "name": b"last"})))
+        await until(lambda: answers)
+    await one.mkdir("next")
+    give(*answers[0])
+    await removing
+    await one.write("next/f", who=ANN)
+    assert await one.holds("next/f")
+    assert both.harness.server.leader_state.leases.headroom.reserved(one.meta.session_id)
+
+
+async def test_a_mount_reserves_the_owners_that_the_leader_finds_before_it_has_the_directory(both: Scene) -> None:
+    """Otherwise the leader refuses the journal of a restricted mount (growth.py)."""
+    await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
+    await both.one.mkdir("shared")
+    await change(both.one, "setattr", "shared", valid=SetAttrValid.MODE | SetAttrValid.GID, mode=0o2777, gid=99)
+    await both.one.write("shared/f", who=ANN)
+    create = pb.Create(parent=1 << 40, cred={"uid": ANN.uid, "gid": ANN.gid})
+    assert both.one.meta.router.state.owners >= set(footprint.owners(both.harness.server.store, "create", create))
 
 
 async def work(both: Scene, rng: random.Random, worker: int, steps: int) -> None:

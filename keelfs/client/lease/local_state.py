@@ -139,7 +139,7 @@ class LocalState:
     `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
     `version`: of the last change. `contents_max`: how many bytes of small files it keeps.
     `owners`: the users and groups that local changes may charge (footprint.owners); None: all. They end with the last
-    lease."""
+    lease, and with each new one from the service."""
 
     def __init__(self) -> None:
         self.store = LocalStore()
@@ -204,10 +204,8 @@ class LocalState:
         self._volume = self.inode(lease.ino).volume
         self._accounting = _Unlimited(settings, _alone)
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
-        if not lease.limits_owners:
-            self.owners = None
-        elif self.owners is None:
-            self.owners = set()
+        # The service may have removed our last directory, and released the owners. This lease can overtake that answer.
+        self.owners = set() if lease.limits_owners else None
         self.directories[lease.ino] = lease.limit
         self.levels[lease.ino] = LEASED_LEVELS
         self.has_limits |= bool(lease.limit)
