@@ -116,12 +116,15 @@ def _resolve(w: Inputs) -> Fields:
 
 def _acquire_lease(w: Inputs) -> Iterator[None]:
     places = [w.directory(w.top) for _ in range(2)]  # deep directories get no lease
-    w.heavy(places[0])
+    heavy = w.heavy(places[0])
     w.tenant.all(("mknod", {"parent": places[1], "name": long_name(at), "mode": 0o100644}) for at in range(w.links // 8))
-    holder = w.session(leases=True)
+    holder = w.session(leases=True, acknowledges=True)  # only such a session gets leases
     yield
     for ino in [*places, w.bottom, w.wide]:
         holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, entries_max=1 << 20)
+    for ino, name in zip(places, (next(iter(heavy)), long_name(0)), strict=True):  # the loads of partial leases
+        holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, partial=True)
+        holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, name=name, entries_max=1 << 20, list_after=0)
     holder.close()
 
 
