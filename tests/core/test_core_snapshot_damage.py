@@ -24,10 +24,11 @@ OTHERS = DERIVED + keys.SNAPSHOT + keys.HISTORY
 @pytest.mark.parametrize("kind", [keys.VERSION, *[pytest.param(bytes([one]), marks=pytest.mark.soak) for one in OTHERS]])
 def test_a_repair_leaves_only_whole_snapshots(kind: bytes, value: bytes | None) -> None:
     run = Run(2)
-    for _ in range(80):
-        run.step()
-    run.sweep()
     world = run.world
+    while not any(world.txn.scan(keys.VERSION)):
+        for _ in range(80):
+            run.step()
+        run.sweep()
     key = next(key for key, _ in world.txn.scan(kind))
     world.txn.delete(key) if value is None else world.txn.put(key, value)
     planned = plan.plan(world.txn)

@@ -65,6 +65,8 @@ class Direct:
 def compared(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
     found = []
     for path in old.keys() | new.keys():
+        if path.startswith(b"/.trash"):  # a backup's snapshot has it, but neither listings nor diffs show it
+            continue
         name, sides = path[1:].decode() or ".", {"removed": old.get(path), "added": new.get(path)}
         there = {change: one[0] for change, one in sides.items() if one}
         if len(there) == 1 or len({stat.S_IFMT(one.mode) for one in there.values()}) == 2:

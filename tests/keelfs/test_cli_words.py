@@ -79,7 +79,8 @@ def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: di
 @pytest.mark.parametrize(
     ("kind", "limits", "warns"),
     [
-        (1, {"bytes": 1 << 40}, True),
+        (1, {"bytes": 1 << 40}, False),
+        (1, {"bytes": 2 * footprint.WINDOW_BYTES - 1}, True),
         (2, {"grace_s": 1}, False),
         (0, {"bytes": 2 * footprint.WINDOW_BYTES}, False),
         (0, {"soft_bytes": 2 * footprint.WINDOW_BYTES - 1}, True),
