@@ -175,7 +175,8 @@ def test_a_file_unlinked_here_stays_readable_where_it_is_open(pair: Cluster, a: 
         os.fsync(held.fileno())
         with open(f"/proc/self/fd/{held.fileno()}", "rb") as again:
             assert again.read() == data[:700_000] + b"still" + data[700_005:]
-        assert pair.status()["orphans"] in (1, "1")
+        # A file that an earlier test has removed stays for the rest of a lease if a mount had a cached open of it (L6).
+        wait_for(lambda: pair.status()["orphans"] in (1, "1"), "this file to be the only orphan")
         own = pair.objects() - before
         assert own
     wait_for(lambda: not pair.objects() & own, "the objects of the unlinked file to go")
