@@ -4,10 +4,10 @@ The service gets all changes of a mount in the order in which the mount made the
 for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
 pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
 
-New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed; before that, only
-by a change that does not fit, a barrier, or after HOLD_S. A file that is open then is *split*: its data follows its create, so
-its `close` waits for the service (invariant L8). Its commit seals the next batch and may split further files. To end that
-chain, new creates wait until the commit is answered.
+New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed and it is full,
+idle or GROW_S old; before that, only by a change that does not fit, a barrier, or after HOLD_S. A file that is open then is
+*split*: its data follows its create, so its `close` waits for the service (invariant L8). Its commit seals the next batch and
+may split further files. To end that chain, new creates wait until the commit is answered.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.
@@ -45,6 +45,8 @@ _Answer = asyncio.Future[pb.Response]
 CHANGES_MAX: Final = 2048
 #: How long a batch waits for its files to be closed.
 HOLD_S: Final = 0.5
+#: How long a batch grows while files keep coming. The last file still has the rest of HOLD_S.
+GROW_S: Final = 0.2
 ANY: Final = 0  # instead of an inode
 
 _log = get_logger(__name__)
@@ -243,7 +245,7 @@ class Journal:
         batch = self._batch
         if self._new_files.pop(ino, None) is not None and batch is not None:
             batch.unfinished.discard(ino)
-            if not batch.unfinished and batch.is_full:
+            if not batch.unfinished and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
                 self._seal()
                 self._sender.flush()
 
@@ -269,10 +271,11 @@ class Journal:
     def _look_again(self, batch: Batch) -> None:
         if self._batch_timer is not None:
             self._batch_timer.cancel()
-        self._batch_timer = self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch)
+        self._batch_timer = self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch, batch.changes)
 
-    def _seal_if_due(self, batch: Batch) -> None:
-        if batch.unfinished and self._sealed is None and self._loop.time() < batch.began_s + HOLD_S - WRITE_BACK_S:
+    def _seal_if_due(self, batch: Batch, changes_before: int) -> None:
+        is_busy = batch.unfinished or batch.changes > changes_before
+        if is_busy and self._sealed is None and self._loop.time() < batch.began_s + HOLD_S - WRITE_BACK_S:
             self._look_again(batch)
         else:
             self._seal()
