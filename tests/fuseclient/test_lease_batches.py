@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 from lease_scene import Scene, scene
@@ -17,7 +18,7 @@ from test_filesystem_files import close, read, write
 from keelfs.client.attr import Attr
 from keelfs.client.lease import batch, journal, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
-from keelfs.core import reads
+from keelfs.core import keys, reads
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
 
@@ -27,7 +28,7 @@ PACKED: Final = bytes(range(256)) * 40
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     """`one` holds the directory `d`. No timer seals a batch or a pack."""
-    for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (journal, "WRITE_BACK_S")):
+    for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (journal, "WRITE_BACK_S"), (journal, "GROW_S")):
         monkeypatch.setattr(module, name, 3600)
     async with scene(tmp_path, sets_aside=True) as made:
         await made.one.mkdir("d")
@@ -71,6 +72,45 @@ async def test_interleaved_files_are_one_batch_and_arrive_as_programs_saw_them(b
     assert {name: shown(await both.two.find(f"d/{name}")) for name in files} == seen
     assert {name: await both.two.read(f"d/{name}") for name in files} == files
     assert sent == [4]
+
+
+async def test_a_batch_grows_while_files_keep_coming(both: Scene, sent: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "HOLD_S", 3 * 3600)
+    timers: list[Callable[[], None]] = []
+    loop = asyncio.get_running_loop()
+    call_later = loop.call_later
+
+    def noted(delay_s: float, call: Callable[..., None], *arguments: Any, **options: Any) -> asyncio.TimerHandle:
+        if isinstance(getattr(call, "__self__", None), journal.Journal):
+            timers.append(partial(call, *arguments))
+        return call_later(delay_s, call, *arguments, **options)
+
+    monkeypatch.setattr(loop, "call_later", noted)
+    for name in "abc":
+        await close(both.one.fs, *await begin(both, name, b"x"))
+        timers.pop()()
+    assert not sent
+    timers.pop()()
+    assert sent == [3]
+
+
+@pytest.mark.parametrize("between", ["nothing", "fsync", "unlink", "a larger file", "a paused packer"])
+async def test_only_a_stream_of_small_files_goes_to_packs(both: Scene, between: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "STREAM_FILES", 3)
+    monkeypatch.setattr(batch, "FILES_MAX", 2)  # a stream outlasts its batches
+    monkeypatch.setattr(packer.Packer, "is_paused", between == "a paused packer")
+    files = {f"f{n}": bytes([n]) * size for n, size in enumerate([4096, 4096, 4096, 4096, 1024, 1025])}
+    for name, data in files.items():
+        await close(both.one.fs, *await begin(both, name, data))
+        if name == "f2" and between == "fsync":
+            await both.one.sync()
+        elif name == "f2" and between == "unlink":
+            await both.one.unlink("d/first")
+        elif name == "f2" and between == "a larger file":
+            await close(both.one.fs, *await begin(both, "large"))
+    assert {name: await both.two.read(f"d/{name}") for name in files} == files
+    inline = {value for _, value in both.harness.server.store.scan(keys.INLINE)}
+    assert [name for name, data in files.items() if data not in inline] == (["f3", "f5"] if between == "nothing" else [])
 
 
 @pytest.mark.parametrize("cause", ["mkdir", "fsync", "time", "a close of a duplicate"])

@@ -50,6 +50,11 @@ class DataSettings:
         return ObjectNames(self.volume, self.origins, self.uuid)
 
     @property
+    def packed_above_bytes(self) -> int:
+        """In a stream of new files, larger ones go to packs. A volume with a raised inline size keeps to that size."""
+        return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
+
+    @property
     def dirty_bytes_max(self) -> int:
         return self.buffer_bytes * 2 // 3
 

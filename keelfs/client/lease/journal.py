@@ -47,6 +47,8 @@ CHANGES_MAX: Final = 2048
 HOLD_S: Final = 0.5
 #: How long a batch grows while files keep coming. The last file still has the rest of HOLD_S.
 GROW_S: Final = 0.2
+#: After so many inline files in a row, without a pause, a barrier or another change, new files are a *stream*.
+STREAM_FILES: Final = 64
 ANY: Final = 0  # instead of an inode
 
 _log = get_logger(__name__)
@@ -100,6 +102,7 @@ class Journal:
         self._batch_timer: asyncio.TimerHandle | None = None
         self._sealed: asyncio.Future[None] | None = None  # creates wait for it, because the batch is full
         self._new_files: dict[int, int] = {}  # until they are closed: the last commit outside their batch, or 0
+        self._in_a_row = 0  # see STREAM_FILES
         self._splitting = 0  # the last commit of a split file that has split others
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
         self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
@@ -231,6 +234,13 @@ class Journal:
             self._look_again(self._batch)
         return asyncio.shield(self._sealed)
 
+    def continues_stream(self, commit: pb.CommitSlices) -> bool:
+        """Count a commit before it is added. Returns whether it has the inline data of a new file in a stream."""
+        is_new = self._batch is not None and commit.ino in self._batch.unfinished
+        is_inline = not commit.spills and len(commit.slices) == 1 and bool(commit.slices[0].data)
+        self._in_a_row = self._in_a_row + 1 if is_new and is_inline else 0
+        return self._in_a_row > STREAM_FILES
+
     def closing(self, ino: int) -> asyncio.Future[None] | None:
         """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
         commit = self._new_files.get(ino, 0)
@@ -246,7 +256,7 @@ class Journal:
         if self._new_files.pop(ino, None) is not None and batch is not None:
             batch.unfinished.discard(ino)
             if not batch.unfinished and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
-                self._seal()
+                self._seal(self._in_a_row)
                 self._sender.flush()
 
     def _join(self, request: pb.Request, kind: str, attr: bytes, version: int) -> Batch | None:
@@ -281,13 +291,14 @@ class Journal:
             self._seal()
             self._sender.flush()
 
-    def _seal(self) -> None:
+    def _seal(self, in_a_row: int = 0) -> None:
         if self._batch_timer is None:
             return
         self._batch_timer.cancel()
         if self._sealed is not None:
             self._sealed.set_result(None)
         self._batch = self._batch_timer = self._sealed = None
+        self._in_a_row = in_a_row
         self._ship_queue()
 
     # --- shipping ---

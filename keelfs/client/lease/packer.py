@@ -39,6 +39,8 @@ PAUSES: Final = RetryPolicy(30.0, 3600.0)
 #: How much data may be waiting for the store, and so how much can spill at a time.
 UNSTORED_MAX: Final = 12 << 20
 PACK_MAX: Final = 4 << 20
+#: Well below the limit of the journal's changes, so that writers go on while a pack of tiny files is uploaded.
+_COMMITS_MAX: Final = 512
 
 _log = get_logger(__name__)
 
@@ -65,6 +67,7 @@ class Packer:
         self.filling: FilePack | None = None
         self.unstored_bytes = 0
         self._unstored_max = min(UNSTORED_MAX, settings.buffer_bytes // 8)  # it exists in several copies until it is stored
+        self._packed_above = settings.packed_above_bytes
         self._codec = settings.codec
         self._uploader = uploader
         self._slice_ids = slice_ids
@@ -97,6 +100,12 @@ class Packer:
             return None
         return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
 
+    def admit_inline(self, commit: pb.CommitSlices) -> list[bytes] | None:
+        """As `admit`, for a file of a stream: inline, it would cost the servers twice the time. None: it stays inline."""
+        parts = self.admit(commit) if commit.slices[0].size > self._packed_above and not self._codec.is_encrypted else None
+        commit.spills = parts is not None
+        return parts
+
     def _encrypt(self, commit: pb.CommitSlices, parts: list[bytes]) -> bool:
         try:
             encrypted = [self._codec.encode_inline(part) for part in parts]
@@ -110,7 +119,7 @@ class Packer:
         """Add a commit that is applied locally. `is_used`: whether a file still has this local slice. A commit joins a pack
         only while the pack's first data is in use: the service deletes a pack as soon as it has no owner (invariant L5)."""
         pack, size = self.filling, sum(map(len, parts))
-        if pack is None or pack.size + size > self.pack_bytes or not is_used(pack.first):
+        if pack is None or pack.size + size > self.pack_bytes or len(pack.commits) >= _COMMITS_MAX or not is_used(pack.first):
             self.close_pack()
             assert self._next_slice is not None
             pack = self.filling = FilePack(self._next_slice, commit.slices[0].slice)

@@ -302,6 +302,8 @@ class Router:
         parts = packer.admit(request.commit_slices) if spills and packer is not None else None
         if spills and parts is None:
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
+        if kind == "commit_slices" and packer is not None and self.journal.continues_stream(request.commit_slices):
+            parts = packer.admit_inline(request.commit_slices)
         now_ns = self._link.time.now_ns()
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
         result = state.fill(request.commit_slices, now_ns) if kind == "commit_slices" else None

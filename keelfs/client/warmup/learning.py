@@ -18,7 +18,7 @@ class Learning:
 
     def __init__(self, meta: MetaApi, blocks: Blocks, loader: Loader, settings: DataSettings, clock: Clock) -> None:
         self._models = ModelPrefetch(blocks, loader)
-        self._samples = SamplePrefetch(meta, blocks, loader, clock, settings.inline_bytes)
+        self._samples = SamplePrefetch(meta, blocks, loader, clock, settings.packed_above_bytes)
 
     def missed(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
         if self._models.is_over(file.ino):

@@ -81,7 +81,7 @@ class Survey:
 
 
 class SamplePrefetch:
-    """`inline_bytes`: files of at most this size have no blocks."""
+    """`inline_bytes`: files of at most this size never have blocks."""
 
     def __init__(self, meta: MetaApi, blocks: Blocks, loader: Loader, clock: Clock, inline_bytes: int) -> None:
         self._loader = loader
