@@ -2,6 +2,8 @@
 
 `apply` gets a WriteTxn, queries get a ReadTxn. Keys are 1..511 bytes (LMDB's limit). The implementations and their contract
 suite are in metaserver/store and tests/contracts.
+
+Do not keep a bound method of a WriteTxn from one operation to the next: the server replaces them when it pauses an entry.
 """
 
 from __future__ import annotations

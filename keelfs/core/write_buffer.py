@@ -68,12 +68,17 @@ class RecordingBuffer(WriteBuffer):
 
     def replay(self) -> None:
         """Commit every single write in its order, so that the entry has the same chain digest as without the buffer."""
-        writes = iter(self.writes)
-        for key, value in zip(writes, writes, strict=True):
-            if key == DELETED:
-                self._txn.delete(value)
-            else:
-                self._txn.put(key, value)
+        write_all(self._txn, self.writes)
+
+
+def write_all(txn: WriteTxn, writes: Iterable[bytes]) -> None:
+    """Carry out writes that have the form of the chain digest."""
+    strings = iter(writes)
+    for key, value in zip(strings, strings, strict=True):
+        if key == DELETED:
+            txn.delete(value)
+        else:
+            txn.put(key, value)
 
 
 def merge(changes: Iterable[tuple[bytes, bytes | None]], below: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:

@@ -1,7 +1,7 @@
 """Applies one entry, in several steps of the event loop if its operations turn out to be costly, and measures them.
 
-Nobody may see half an entry. So the writes of the first step are taken back, and the entry starts again in a buffer, which
-reaches the store in the last step. The state and its digest do not depend on where a node has paused.
+Nobody may see half an entry. So at the first pause its writes move from the store to a buffer, and the entry goes on there. The
+buffer reaches the store in the last step. The state and its digest do not depend on where a node has paused.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from keelfs.core.entry import Entry, Result
 from keelfs.core.txn import WriteTxn
-from keelfs.core.write_buffer import RecordingBuffer
+from keelfs.core.write_buffer import RecordingBuffer, write_all
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.store.api import Store
 
@@ -23,16 +23,28 @@ STEP_S: Final = 0.02
 ORDINARY_S: Final = 150e-6
 
 
+class _Target:
+    """The WriteTxn of an entry: the store, and later the buffer. It has no methods, which would slow every access."""
+
+    __slots__ = ("delete", "get", "put", "scan")
+
+    def __init__(self, txn: WriteTxn) -> None:
+        self.switch(txn)
+
+    def switch(self, txn: WriteTxn) -> None:
+        self.get, self.scan, self.put, self.delete = txn.get, txn.scan, txn.put, txn.delete
+
+
 class Application:
     """Call `advance` until it returns True. `costs`: the CPU seconds of the last step's costly operations, by position."""
 
-    __slots__ = ("_apply", "_began_cpu_s", "_began_s", "_buffer", "_steps", "_store", "costs", "entry", "results")
+    __slots__ = ("_apply", "_began_cpu_s", "_began_s", "_buffer", "_steps", "_store", "_target", "costs", "entry", "results")
 
     def __init__(self, store: Store, apply: Steps, entry: Entry) -> None:
         self.entry: Final = entry
         self.results: list[Result] = []
         self.costs: dict[int, float] = {}
-        self._store, self._apply = store, apply
+        self._store, self._apply, self._target = store, apply, _Target(store)
         self._buffer: RecordingBuffer | None = None
         self._steps: Iterator[Result] | None = None
 
@@ -43,7 +55,7 @@ class Application:
         results, costs, spent_s, largest_s = self.results, self.costs, 0.0, 0.0
         costs.clear()
         if self._steps is None:
-            self._steps = iter(self._apply(self._buffer or self._store, self.entry))
+            self._steps = iter(self._apply(self._target, self.entry))
         for result in self._steps:
             results.append(result)
             took_s = (now_s := perf_counter()) - last_s
@@ -59,13 +71,14 @@ class Application:
         return True
 
     def _pauses(self, spent_s: float, largest_s: float) -> bool:
-        """Starting again repeats work, so one costly operation is no reason for it."""
+        """Moving the writes takes time, so one costly operation is no reason for it."""
         if self._buffer is not None:
             return spent_s > STEP_S
         if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):
             return False
-        self._store.take_back()
-        self._buffer, self._steps, self.results = RecordingBuffer(self._store), None, []
+        self._buffer = RecordingBuffer(self._store)
+        write_all(self._buffer, self._store.take_back())
+        self._target.switch(self._buffer)
         return True
 
     def add_rest(self) -> None:

@@ -52,8 +52,8 @@ class Store(WriteTxn, Protocol):
         Writes that are not marked do not become durable: they belong to an entry that could not be applied completely.
         """
 
-    def take_back(self) -> None:
-        """Undo the writes since the last `mark_applied`. Ends open scans."""
+    def take_back(self) -> list[bytes]:
+        """Undo the writes since the last `mark_applied`, and return them as chain.py lists them. Ends open scans."""
 
     def skip(self, index: int, /) -> None:
         """Advance past entries that wrote nothing and are not in the digest. Raises RuntimeError when something was written."""

@@ -122,8 +122,10 @@ class LayeredStore:
         hot.settle()
         self._index_applied = index
 
-    def take_back(self) -> None:
+    def take_back(self) -> list[bytes]:
+        writes = self._hot.trace.copy()
         self._hot.take_back(self._below)
+        return writes
 
     def skip(self, index: int) -> None:
         check_applied(self._index_applied, index)

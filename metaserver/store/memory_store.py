@@ -73,10 +73,12 @@ class MemoryStore:
         self._settle()
         self._index_applied = index
 
-    def take_back(self) -> None:
+    def take_back(self) -> list[bytes]:
+        writes = self._trace.copy()
         for key, value in reversed(self._replaced):
             self._set(key, value)
         self._settle()
+        return writes
 
     def skip(self, index: int) -> None:
         check_applied(self._index_applied, index)

@@ -14,6 +14,7 @@ from keelfs.admin.node.cluster_view import stall_warnings
 from keelfs.cli.commands import status
 from keelfs.core import entry as ops
 from keelfs.core import machine
+from keelfs.core.cluster import formats
 from keelfs.metaserver.limits import throttle, watchdog
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
@@ -47,15 +48,17 @@ def burn(seconds: float) -> None:
         pass
 
 
-def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Applying a mkdir takes so much CPU time."""
-    real = machine.OPS[ops.MkDir]
+def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[ops.MkDir]:
+    """Applying a mkdir takes so much CPU time. Returns a list that gets each one."""
+    real, applied = machine.OPS[ops.MkDir], []
 
     def slowly(*arguments: Any) -> ops.Result:
+        applied.append(arguments[-1])
         burn(seconds)
         return real.apply(*arguments)
 
     monkeypatch.setitem(machine.OPS, ops.MkDir, real._replace(apply=slowly))
+    return applied
 
 
 def make_endless(monkeypatch: pytest.MonkeyPatch) -> list[int]:
@@ -109,23 +112,28 @@ async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
     assert not (await claim(site, "a", acknowledges=True, **resume)).attached.uncached
 
 
-def test_a_costly_entry_is_applied_in_steps_that_nobody_sees(monkeypatch: pytest.MonkeyPatch) -> None:
-    make_costly(monkeypatch, 0.002)
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_a_costly_entry_is_applied_once_in_steps_that_nobody_sees(monkeypatch: pytest.MonkeyPatch, snapshot: bool) -> None:
+    applied = make_costly(monkeypatch, 0.002)
     monkeypatch.setattr(stepwise, "STEP_S", 0.003)
     stores, steps = [MemoryStore(), MemoryStore()], []
     for store, may_pause in zip(stores, (False, True), strict=True):
         applier = Applier(store, may_pause=may_pause)
         made = applier.apply(1, 1, b"", Proposal(1, (ops.Item(0, 0, 0, ops.CreateVolume("vol", "{}", 0, 0, 0o755)),)))[0]
+        take = wire.accept(pb.Request(create_snapshot=pb.CreateSnapshot(ino=made.inode.ino, name=b"s")), "create_snapshot")
+        first = tuple([ops.Item(0, 0, 0, op) for op in (ops.RaiseFormat(formats.SNAPSHOTS), take) if snapshot])
+        assert not any(one.errno for one in applier.apply(2, 1, b"", Proposal(2, first, made.first)))
         raws = [pb.Request(mkdir=pb.MkDir(parent=made.inode.ino, name=b"%d" % at)) for at in range(20)]
-        entry = Proposal(2, tuple([ops.Item(0, 0, 0, wire.accept(one, "mkdir")) for one in raws]), made.first)
+        entry = Proposal(3, tuple([ops.Item(0, 0, 0, wire.accept(one, "mkdir")) for one in raws]), made.first)
         before, count = pairs(store), itertools.count(1)
-        while (results := applier.apply(2, 1, b"", entry)) is UNFINISHED:
+        while (results := applier.apply(3, 1, b"", entry)) is UNFINISHED:
             assert pairs(store) == before
             next(count)
         assert [one.errno for one in results] == [0] * 20
         steps.append(next(count))
     assert steps[0] == 1
-    assert steps[1] >= 10
+    assert steps[1] >= 9
+    assert len(applied) == 2 * 20
     assert (stores[0].digest, pairs(stores[0])) == (stores[1].digest, pairs(stores[1]))
 
 

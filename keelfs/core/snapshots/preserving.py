@@ -81,7 +81,6 @@ class Preserver:
 
     def __init__(self, txn: WriteTxn, volume: int, version: int) -> None:
         self._txn = txn
-        self.get, self.scan = txn.get, txn.scan
         self._last = catalog.first_number(version) - 1
         self._before = _Before(txn)
         self._histories: dict[int, History | None] = {}  # those that are up to date
@@ -89,6 +88,12 @@ class Preserver:
         # No snapshot that needs anything saved has a higher number.
         self._newest = catalog.head(txn, volume, ANYWHERE).newest[0] if volume else self._last
         self._charges: dict[tuple[int, int], Usage] = {}
+
+    def get(self, key: bytes, /) -> bytes | None:
+        return self._txn.get(key)
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        return self._txn.scan(prefix, after)
 
     def put(self, key: bytes, value: bytes, /) -> None:
         if key[0] in _WATCHED:
