@@ -274,7 +274,7 @@ class KernelDriver:
             value = route.call(self._port, ino, request, _caller(uid, gid, pid))
             if value.__class__ is CoroutineType:
                 value = eager.start(value)  # most coroutines finish without waiting, and then need no task
-            if getattr(value, "__await__", None) is not None:
+            if value is not None and hasattr(value, "__await__"):
                 self._answer_later(unique, route, ino, request, pid, value)
             elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value)):
                 reply = route.encode(self._port, unique, request, value)

@@ -23,7 +23,7 @@ _U32: Final = struct.Struct("<I")
 _I64: Final = struct.Struct("<q")
 _TIMES: Final = struct.Struct("<qqqIII")
 # Offsets: see protos/attr_layout.py.
-_identity: Final = struct.Struct("<Q96xQ").unpack_from  # ino, version
+_identity: Final = struct.Struct("<Q96xQQ4xI").unpack_from  # ino, version, data_version, inode_flags
 _SIZE: Final = 8
 _BLOCKS: Final = 16
 _ATIME_S: Final = 24
@@ -67,16 +67,18 @@ class AttrFields(NamedTuple):
 class Attr:
     """Attributes of one inode at one moment."""
 
-    __slots__ = ("_fields", "ino", "raw", "version")
+    __slots__ = ("_fields", "data_version", "ino", "inode_flags", "raw", "version")
 
     ino: int
     version: int
+    data_version: int
+    inode_flags: int
 
     def __init__(self, raw: bytes) -> None:
         if len(raw) < ATTR_BYTES:
             raise ValueError(f"attributes are {len(raw)} bytes long, not {ATTR_BYTES}")
         self.raw = raw
-        self.ino, self.version = _identity(raw)
+        self.ino, self.version, self.data_version, self.inode_flags = _identity(raw)
         self._fields: AttrFields | None = None
 
     @property
@@ -116,12 +118,12 @@ def _field(layout: struct.Struct, at: int) -> Callable[[Attr], int]:
 
 
 version_of: Final[Callable[[Attr], int]] = attrgetter("version")
-data_version_of: Final = _field(_U64, 112)
+data_version_of: Final[Callable[[Attr], int]] = attrgetter("data_version")
 size_of: Final = _field(_U64, _SIZE)
 parent_of: Final = _field(_U64, 96)
 nlink_of: Final = _field(_U32, _NLINK)
 mode_of: Final = _field(_U32, _MODE)
-inode_flags_of: Final = _field(_U32, 124)
+inode_flags_of: Final[Callable[[Attr], int]] = attrgetter("inode_flags")
 _blocks_of: Final = _field(_U64, _BLOCKS)
 _flags_of: Final = _field(_U32, _FLAGS)
 

@@ -15,7 +15,7 @@ import asyncio
 from typing import Final
 
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import NS, Attr, inode_flags_of, times_of, with_atime
+from keelfs.client.attr import NS, Attr, times_of, with_atime
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import NOATIME_FL
 from keelfs.core.snapshots.namespace import is_live
@@ -45,7 +45,7 @@ class AccessTimes:
 
     def due(self, attr: Attr) -> bool:
         """Whether a read of an inode with these attributes counts."""
-        if inode_flags_of(attr) & NOATIME_FL or not is_live(attr.ino):
+        if attr.inode_flags & NOATIME_FL or not is_live(attr.ino):
             return False
         if self._strict:
             return True

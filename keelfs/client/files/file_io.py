@@ -25,6 +25,7 @@ import errno
 import os
 import stat
 from collections.abc import Awaitable, Iterable, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import Recent
@@ -33,7 +34,6 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import (
     Attr,
     data_version_of,
-    inode_flags_of,
     is_named,
     lacks_xattrs,
     mode_of,
@@ -144,14 +144,16 @@ class FileIo:
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         attr = self._attrs.get(ino)
         if attr is not None and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
-            version = data_version_of(attr)
+            version = attr.data_version
             has_pages = self._cache.pages.get(ino) == version
             if self._meta.is_leased(ino):
                 if has_pages:
                     return self._open_leased(attr, flags)
             elif self._meta.attachment.cached_opens and not self._late.removals:
-                needs_no_map = has_pages and self._cache.kernel is not None and nlink_of(attr)
-                known = self._cached.get(ino) or (Described(version, None) if needs_no_map else self._listed(attr))
+                known = self._cached.get(ino)
+                if known is None and has_pages and self._cache.kernel is not None and nlink_of(attr):
+                    return self._open_cached(attr, flags, None)
+                known = known or self._listed(attr)
                 if known is not None and known.data_version == version:
                     return self._open_cached(attr, flags, known.first)
         if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
@@ -263,12 +265,11 @@ class FileIo:
         return file
 
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
-        ino = file.ino
-        version = data_version_of(attr)
+        ino, version = file.ino, attr.data_version
         keep = self._cache.pages.get(ino) == version
         if not keep:
             self._cache.pages.put(ino, version)
-        if inode_flags_of(attr) & SYNC_FL:
+        if attr.inode_flags & SYNC_FL:
             flags |= os.O_SYNC
         times = self._times
         if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_NOATIME and times.due(attr):
@@ -777,6 +778,7 @@ class FileIo:
         file.attr, file.version = attr, version_of(attr)
 
 
+@lru_cache(256)
 def _is_direct(flags: int) -> bool:
     """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
     return bool(flags & os.O_DIRECT) or only_appends(flags)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from keelfs.client.attr import Attr, data_version_of, inode_flags_of, size_of, with_local_writes
+from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import Directory
 from keelfs.client.data.data_api import DataPath, FileData
 from keelfs.client.operations import FIXED_FL
@@ -96,7 +96,7 @@ class OpenFile:
             if self.first_map is not None and data_version_of(attr) != data_version_of(self.attr):
                 self.first_map = None
             self.attr, self.version = attr, attr.version
-            self.fixed = inode_flags_of(attr) & FIXED_FL
+            self.fixed = attr.inode_flags & FIXED_FL
             if self.used is not None:
                 self.used.refresh(attr)
 
@@ -135,6 +135,11 @@ def only_appends(flags: int) -> bool:
     return flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
 
 
+@lru_cache(256)
+def _modes_of(flags: int) -> tuple[bool, bool, bool, bool]:
+    return bool(flags & os.O_APPEND), only_appends(flags), bool(flags & (os.O_SYNC | os.O_DSYNC)), bool(flags & os.O_ACCMODE)
+
+
 class Handle:
     """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock taken through this
     handle was lost, so writes are refused."""
@@ -143,10 +148,7 @@ class Handle:
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
-        self.append = bool(flags & os.O_APPEND)
-        self.only_appends = only_appends(flags)
-        self.sync = bool(flags & (os.O_SYNC | os.O_DSYNC))
-        self.writable = flags & os.O_ACCMODE != os.O_RDONLY
+        self.append, self.only_appends, self.sync, self.writable = _modes_of(flags)
         self.losses = file.losses
         self.fenced = False
 
