@@ -86,10 +86,15 @@ class Negotiated(NamedTuple):
         return self.minor >= 44
 
 
+def linux_version(release: str) -> tuple[int, ...]:
+    """The first three numbers of a kernel's release, as uname(1) prints it."""
+    return tuple(map(int, re.findall(r"\d+", release)[:3]))
+
+
 def is_safe_without_opens(release: str) -> bool:
-    """Whether a kernel, named as by uname(1), keeps an inode during its read-ahead although the file had no OPEN. Otherwise the
-    mount deadlocks when its own need for memory evicts that inode. Linux 6.18.3 has "fuse: fix readahead reclaim deadlock"."""
-    return not (6, 9) <= tuple(map(int, re.findall(r"\d+", release)[:3])) < (6, 18, 3)
+    """Whether a kernel keeps an inode during its read-ahead although the file had no OPEN. Otherwise the mount deadlocks when
+    its own need for memory evicts that inode. Linux 6.18.3 has "fuse: fix readahead reclaim deadlock"."""
+    return not (6, 9) <= linux_version(release) < (6, 18, 3)
 
 
 def needs_another_round(init: Init) -> bool:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
 from keelfs.base.console import duration_text, size_text
 from keelfs.base.descriptor_limit import WANTED
+from keelfs.fuseclient.kernel.negotiation import linux_version
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.metaserver.port.descriptors import ENOUGH
 
@@ -61,7 +61,7 @@ _FULL: Final = {
 
 
 def kernel(fact: facts.Kernel) -> Verdicts:
-    if tuple(map(int, re.findall(r"\d+", fact.release)[:2])) < _KERNEL_MIN:
+    if linux_version(fact.release) < _KERNEL_MIN:
         yield problem(f"Linux {fact.release} is too old for mounts", "upgrade to Linux 5.4 or later")
     else:
         yield ok(f"Linux {fact.release}")
