@@ -146,10 +146,11 @@ class FileSystem:
 
     def forget(self, inodes: Sequence[int]) -> None:
         """The kernel has dropped these inodes and their pages."""
-        pages, former = self.cache.pages, self.cache.attrs.former
+        pages, attrs = self.cache.pages, self.cache.attrs
         for ino in inodes:
             pages.drop(ino)
-            former.drop(ino)
+            attrs.former.drop(ino)
+            attrs.kept.pop(ino, None)
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
         return self.io.written_before(ino, fh, count)

@@ -6,6 +6,8 @@ Rules
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
  - At most `limit` inodes, about 400 bytes each; the least recently used are dropped first.
+ - Files that programs have read stay in `kept` until the kernel forgets them. They are only bytes there, which take half the
+   memory and no time of the garbage collector. When it is full, it takes no more: an epoch would flush out an LRU cache.
 
 `former` keeps the last known attributes of dropped directories. A removed directory may still be open or a program's working
 directory when the metadata service has already deleted its inode.
@@ -18,21 +20,34 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.client.attr import Attr, type_of, with_later_atime
 from keelfs.client.cache.staleness import Overtakes
+from keelfs.core.snapshots.namespace import is_live
 
 LIMIT: Final = 160_000
+KEPT_MAX: Final = 1_000_000
 _FORMER_MAX: Final = 20_000
 _DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 class AttrCache:
-    __slots__ = ("_attrs", "_overtakes", "former", "get", "tick")
+    __slots__ = ("_attrs", "_overtakes", "former", "kept", "tick")
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
         self._overtakes: Overtakes[int] = Overtakes()
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
-        self.get = self._attrs.get
+        self.kept: dict[int, bytes] = {}
         self.tick = 0  # save this when sending a request, and pass it to `put`
+
+    def keep(self, ino: int) -> None:
+        """A program reads the file. Snapshots are left out, because their inode numbers are used again."""
+        if ino not in self.kept and len(self.kept) < KEPT_MAX and is_live(ino) and (attr := self.get(ino)) is not None:
+            self.kept[ino] = attr.raw
+
+    def get(self, ino: int) -> Attr | None:
+        attr = self._attrs.get(ino)
+        if attr is None and ino in self.kept:
+            self._attrs.put(ino, attr := Attr(self.kept[ino]))
+        return attr
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
@@ -48,6 +63,8 @@ class AttrCache:
             if not ahead:
                 attr = with_later_atime(attr, known)
         self._attrs.put(ino, attr)
+        if ino in self.kept:
+            self.kept[ino] = attr.raw
         return attr
 
     def fresh(self, ino: int, tick: int) -> bool:
@@ -58,6 +75,7 @@ class AttrCache:
         """Another mount changed the inode."""
         self._retire(self.get(ino))
         self._attrs.drop(ino)
+        self.kept.pop(ino, None)
         self._overtakes.mark(ino)
         self.tick = self._overtakes.tick
 
@@ -65,6 +83,7 @@ class AttrCache:
         """This mount removed the inode; `last` are its final attributes."""
         self._retire(last)
         self._attrs.drop(last.ino)
+        self.kept.pop(last.ino, None)
 
     def _retire(self, attr: Attr | None) -> None:
         if attr is not None and type_of(attr) == _DIRECTORY:
@@ -78,6 +97,7 @@ class AttrCache:
         for ino in self._attrs.keys()[:_FORMER_MAX]:
             self._retire(self.get(ino))
         self._attrs.clear()
+        self.kept.clear()
         self._overtakes.mark_all()
         self.tick = self._overtakes.tick
 

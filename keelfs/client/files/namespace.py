@@ -55,18 +55,19 @@ class Namespace:
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
         if (self._repeated_lookups.pids and self._repeated_lookups.expected(caller.pid)) or self._cache.always_asks:
             return self.ask_server(self._dirs.at(parent), name, caller)
-        directory = self._dirs.get(parent)
+        directory, ino = self._dirs.get(parent), None
         if directory is not None:
             directory.used = True
             item = directory.names.get(name)
             if item is not None:
                 ino = item.ino
-                attr = self._attrs.get(ino)
-                if attr is not None:
-                    file = self._files.get(ino)
-                    return attr if file is None else file.local(attr)
             elif len(name) <= NAME_MAX and directory.is_absent(name) and name not in _UNLISTED:
                 return None
+        if ino is None and parent in self._dirs.kept:
+            ino = self._dirs.kept[parent].get(name)
+        if ino is not None and (attr := self._attrs.get(ino)) is not None:
+            file = self._files.get(ino)
+            return attr if file is None else file.local(attr)
         if len(name) > NAME_MAX:
             raise FsError(errno.ENAMETOOLONG)
         return self._ask(parent, name, caller)
