@@ -15,6 +15,7 @@ from lease_scene import Scene, scene
 from local_mount import USER
 from test_filesystem_files import close, read, write
 
+from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease import batch, journal, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
@@ -115,8 +116,9 @@ async def test_only_a_stream_of_small_files_goes_to_packs(both: Scene, between: 
 
 @pytest.mark.parametrize("cause", ["mkdir", "fsync", "time", "a close of a duplicate"])
 async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if cause == "time":
+    if cause != "fsync":
         monkeypatch.setattr(journal, "WRITE_BACK_S", 0.001)
+    if cause == "time":
         monkeypatch.setattr(journal, "HOLD_S", 0.01)
     fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
     if cause == "a close of a duplicate":  # as a shell does for `> f`
@@ -129,9 +131,29 @@ async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str,
     assert reads.resolve(both.harness.server.store, fs.root, b"d/f").size == len(PACKED)
 
 
-@pytest.mark.parametrize("is_disturbed", [False, True])
+async def test_creates_go_on_after_a_refused_change_has_waited(both: Scene, sent: list[int]) -> None:
+    opened = await begin(both, "a")
+    refused = both.one.meta.router.change(pb.Request(mkdir=pb.MkDir(parent=(await both.one.find("d")).ino, name=b"first")))
+    await close(both.one.fs, *opened)
+    with pytest.raises(FsError, match="exists"):
+        await refused
+    await close(both.one.fs, *await asyncio.wait_for(begin(both, "b"), 30))
+    await both.one.sync()
+    assert sent == [1, 1]
+
+
+async def test_a_thread_waits_for_its_own_open_file_only_once(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "HOLD_S", 3600)
+    for name, wait_s in (("a", 0.001), ("b", 3600)):
+        monkeypatch.setattr(journal, "WRITE_BACK_S", wait_s)
+        opened = await begin(both, name)
+        await asyncio.wait_for(both.one.mkdir(f"d/{name}.d"), 30)
+        await close(both.one.fs, *opened)
+
+
+@pytest.mark.parametrize("disturbance", ["none", "fsync", "renames"])
 async def test_busy_threads_do_not_keep_splitting_files(
-    both: Scene, sent: list[int], is_disturbed: bool, monkeypatch: pytest.MonkeyPatch
+    both: Scene, sent: list[int], disturbance: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some file is always open, unless creates wait."""
 
@@ -141,14 +163,16 @@ async def test_busy_threads_do_not_keep_splitting_files(
             for _ in range(2 + thread):
                 await asyncio.sleep(0)
             await close(both.one.fs, *opened)
-            if is_disturbed and (thread, n) == (0, 1):
-                await both.one.mkdir("d/other")
+            if disturbance == "fsync" and (thread, n) == (0, 1):
+                await both.one.sync()
+            elif disturbance == "renames":
+                await both.one.rename(f"d/{thread}-{n}", f"d/{thread}-{n}.done")
 
     monkeypatch.setattr(batch, "FILES_MAX", 20)
     await asyncio.gather(*map(work, range(8)))
     await both.one.sync()
     assert sum(sent) == 96
-    assert sent.count(0) <= (16 if is_disturbed else 0)
+    assert sent.count(0) <= {"none": 0, "fsync": 16, "renames": 96}[disturbance]
 
 
 async def test_a_refused_batch_costs_only_the_file_that_conflicts(both: Scene) -> None:

@@ -7,7 +7,8 @@ pack is not stored yet cannot go to the session. It waits in a queue here, and s
 New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed and it is full,
 idle or GROW_S old; before that, only by a change that does not fit, a barrier, or after HOLD_S. A file that is open then is
 *split*: its data follows its create, so its `close` waits for the service (invariant L8). Its commit seals the next batch and
-may split further files. To end that chain, new creates wait until the commit is answered.
+may split further files. To end that chain, new creates wait until the commit is answered. A split costs a round trip and an upload. So a mkdir or a rename lets other
+threads close their files first.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.
@@ -100,7 +101,9 @@ class Journal:
         self._filling_since = 0  # and its first change
         self._batch: Batch | None = None  # not sealed yet; its changes are the last ones in the queue
         self._batch_timer: asyncio.TimerHandle | None = None
-        self._sealed: asyncio.Future[None] | None = None  # creates wait for it, because the batch is full
+        self._sealed: asyncio.Future[None] | None = None  # creates wait for it, because the batch takes no more files
+        self._closed: asyncio.Future[None] | None = None  # other changes of names wait for it: the batch has no open files
+        self._waits_again_s = 0.0  # they have waited in vain, and do not wait before this time
         self._new_files: dict[int, int] = {}  # until they are closed: the last commit outside their batch, or 0
         self._in_a_row = 0  # see STREAM_FILES
         self._splitting = 0  # the last commit of a split file that has split others
@@ -227,12 +230,33 @@ class Journal:
 
     def before_create(self) -> asyncio.Future[None] | None:
         """What a create has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
-        if self._batch is None or not self._batch.is_full:
+        if self._batch is None or (self._sealed is None and not self._batch.is_full):
             return self.reached(self._splitting)
+        return asyncio.shield(self._stop_creates(self._batch))
+
+    def before_name_change(self, named: list[int]) -> Awaitable[None] | None:
+        """The same for another change of names, which concerns these inodes. Its own thread may have the open files. So it
+        waits for WRITE_BACK_S at most, and in vain only once in HOLD_S."""
+        batch = self._batch
+        if batch is None or not batch.unfinished or not batch.unfinished.isdisjoint(named):
+            return None
+        if self._loop.time() < self._waits_again_s:
+            return None
+        self._stop_creates(batch)
+        self._closed = self._closed or self._loop.create_future()
+        return self._seal_after(self._closed, batch)
+
+    async def _seal_after(self, closed: asyncio.Future[None], batch: Batch) -> None:
+        """Seal only when the waiting change goes on, so that no create gets ahead of it."""
+        await asyncio.shield(closed)
+        if batch is self._batch:
+            self._seal()
+
+    def _stop_creates(self, batch: Batch) -> asyncio.Future[None]:
         if self._sealed is None:
             self._sealed = self._loop.create_future()
-            self._look_again(self._batch)
-        return asyncio.shield(self._sealed)
+            self._look_again(batch)
+        return self._sealed
 
     def continues_stream(self, commit: pb.CommitSlices) -> bool:
         """Count a commit before it is added. Returns whether it has the inline data of a new file in a stream."""
@@ -255,7 +279,9 @@ class Journal:
         batch = self._batch
         if self._new_files.pop(ino, None) is not None and batch is not None:
             batch.unfinished.discard(ino)
-            if not batch.unfinished and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
+            if not batch.unfinished and self._closed is not None:
+                _finish(self._closed)
+            elif not batch.unfinished and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
                 self._seal(self._in_a_row)
                 self._sender.flush()
 
@@ -288,6 +314,8 @@ class Journal:
         if is_busy and self._sealed is None and self._loop.time() < batch.began_s + HOLD_S - WRITE_BACK_S:
             self._look_again(batch)
         else:
+            if batch.unfinished and self._closed is not None:
+                self._waits_again_s = self._loop.time() + HOLD_S
             self._seal()
             self._sender.flush()
 
@@ -295,9 +323,9 @@ class Journal:
         if self._batch_timer is None:
             return
         self._batch_timer.cancel()
-        if self._sealed is not None:
-            self._sealed.set_result(None)
-        self._batch = self._batch_timer = self._sealed = None
+        for future in filter(None, (self._closed, self._sealed)):
+            _finish(future)
+        self._batch = self._batch_timer = self._closed = self._sealed = None
         self._in_a_row = in_a_row
         self._ship_queue()
 

@@ -272,7 +272,12 @@ class Router:
 
     def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
         """None: the state machine has failed."""
-        if kind == "create" and (turn := self.journal.before_create()) is not None:
+        turn: Awaitable[None] | None = None
+        if kind == "create":
+            turn = self.journal.before_create()
+        elif footprint.FIELDS[kind].parents:
+            turn = self.journal.before_name_change(named)
+        if turn is not None:
             return asyncio.ensure_future(self._change_after(turn, request))
         if kind in _NUMBERED:
             number = self._link.inode_ids.take()
