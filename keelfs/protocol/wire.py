@@ -491,18 +491,20 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
     )
 
 
-def encode_result(frame: meta_pb2.ServerFrame, request_id: int, result: ops.Result, shift: int = VERSION_SHIFT) -> None:
-    """Add the answer to a change. `shift`: see encode_attr. Unset fields take no space in the message, so all kinds are handled
-    alike."""
+def encode_result(frame: meta_pb2.ServerFrame, request_id: int, result: ops.Result) -> None:
+    """Add the answer to a change."""
     if result.errno:
         frame.responses.add(id=request_id, errno=result.errno, detail=printable(result.detail))
-        return
-    inode, parent = result.inode, result.parent
-    response = frame.responses.add(
-        id=request_id,
-        attr=b"" if inode is None else encode_attr(inode, shift),
-        parent_attr=b"" if parent is None else encode_attr(parent, shift),
-    )
+    else:
+        encode_success(frame.responses.add(id=request_id), result, VERSION_SHIFT)
+
+
+def encode_success(response: meta_pb2.Response, result: ops.Result, shift: int) -> None:
+    """`shift`: see encode_attr. Unset fields take no space in the message, so all kinds are handled alike."""
+    if result.inode is not None:
+        response.attr = encode_attr(result.inode, shift)
+    if result.parent is not None:
+        response.parent_attr = encode_attr(result.parent, shift)
     if result.parent2 is not None:
         response.parent2_attr = encode_attr(result.parent2, shift)
     if result.other is not None:

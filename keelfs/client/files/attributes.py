@@ -148,42 +148,39 @@ class Attributes:
             if caller.uid != attr.fields.uid and not is_capable(caller, CAP_CHOWN):
                 return attr
             valid = FATTR_KILL_SUIDGID
-        (atime_s, atime_ns), (mtime_s, mtime_ns) = wide_times.split(changes.atime_ns), wide_times.split(changes.mtime_ns)
-        change = pb.SetAttr(
-            ino=ino,
-            valid=valid,
-            mode=changes.mode,
-            uid=changes.uid,
-            gid=changes.gid,
-            size=changes.size if valid & FATTR_SIZE else 0,
-            atime_s=atime_s,
-            atime_ns=atime_ns,
-            mtime_s=mtime_s,
-            mtime_ns=mtime_ns,
-            ctime_ns=changes.ctime_ns,
-            cred=cred_of(caller),
-        )
+        request = pb.Request()
+        change = request.setattr  # filled in place: nested constructors take three times as long
+        change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid
+        change.cred.CopyFrom(cred_of(caller))
+        if valid & FATTR_SIZE:
+            change.size = changes.size
+        if changes.atime_ns or changes.mtime_ns or changes.ctime_ns:
+            change.atime_s, change.atime_ns = wide_times.split(changes.atime_ns)
+            change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
+            change.ctime_ns = changes.ctime_ns
         kept = self._idle.keep(change)
         file = self._files.get(ino)
         if file is None:
-            return kept or await self._send(change)
-        return file.local(kept or await self._change_open(file, change, caller))
+            return kept or await self._send(request)
+        return file.local(kept or await self._change_open(file, request, caller))
 
-    async def _change_open(self, file: OpenFile, change: pb.SetAttr, caller: Caller) -> Attr:
+    def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller) -> Awaitable[Attr]:
+        change = request.setattr
         valid = change.valid
         if valid & FATTR_SIZE:
-            return await self._io.resize(file, change)
+            return self._io.resize(file, change)
         if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
-            return await self._send(change)
+            return self._send_change(request)
         if _commit_can_carry(file, change, caller):
-            return await self._beside_commit(file, pb.Request(setattr=change))
-        return await self._after_commit(file, pb.Request(setattr=change))
+            return self._beside_commit(file, request)
+        return self._after_commit(file, request)
 
-    async def _send(self, change: pb.SetAttr) -> Attr:
-        attr = await self._send_change(pb.Request(setattr=change))
-        if change.valid & FATTR_SIZE:
+    async def _send(self, request: pb.Request) -> Attr:
+        is_resized = request.setattr.valid & FATTR_SIZE
+        attr = await self._send_change(request)
+        if is_resized:
             self._cache.resized(attr)
-            await self._io.visible(change.ino)
+            await self._io.visible(attr.ino)
         return attr
 
     async def _send_change(self, request: pb.Request) -> Attr:

@@ -32,7 +32,7 @@ class IdleChanges:
         self.restricted = False  # the same, because the grant may not allow the change
         self._cache = cache
         self._unanswered_max = unanswered_max
-        self._kept: dict[int, pb.SetAttr] = {}
+        self._kept: dict[int, tuple[int, pb.Cred]] = {}  # the ctime, and who has changed it
         self._in_flight: dict[int, asyncio.Task[object]] = {}  # the latest of each inode
         self._timer: asyncio.TimerHandle | None = None
 
@@ -49,7 +49,7 @@ class IdleChanges:
         if not _is_idle(change, attr) or len(self._kept) + len(self._in_flight) >= self._unanswered_max:
             return None
         ctime_ns = self._cache.meta.time.now_ns()
-        self._kept[ino] = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=change.cred)
+        self._kept[ino] = ctime_ns, change.cred
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.send_all)
         return attrs.put(ino, with_ctime(attr, ctime_ns), attrs.tick)
@@ -60,8 +60,8 @@ class IdleChanges:
             self._timer.cancel()
             self._timer = None
         kept, self._kept = self._kept, {}
-        for change in kept.values():
-            self._send(change)
+        for ino, change in kept.items():
+            self._send(ino, *change)
 
     def flush_all(self) -> list[asyncio.Task[object]]:
         """Send all kept changes. Returns the tasks to await until the service has answered."""
@@ -73,11 +73,11 @@ class IdleChanges:
         if self._kept:
             kept = self._kept.pop(ino, None)
             if kept is not None:
-                self._send(kept)
+                self._send(ino, *kept)
         return self._in_flight.get(ino)
 
-    def _send(self, change: pb.SetAttr) -> None:
-        ino, tick = change.ino, self._cache.attrs.tick
+    def _send(self, ino: int, ctime_ns: int, cred: pb.Cred) -> None:
+        change, tick = pb.SetAttr(ino=ino, valid=FATTR_CTIME, ctime_ns=ctime_ns, cred=cred), self._cache.attrs.tick
         answer = self._cache.meta.change(pb.Request(setattr=change))
         task = self._cache.start_now(self._learn(answer, tick), f"changing the ctime of inode {ino}")
         if task is not None:

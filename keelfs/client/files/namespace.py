@@ -147,8 +147,11 @@ class Namespace:
         self, parent: int, name: bytes, mode: int, umask: int, exclusive: bool, caller: Caller
     ) -> Awaitable[tuple[Attr, pb.Response]]:
         """Create the file only; file_io.py opens it."""
-        made = pb.Create(parent=parent, name=name, mode=mode, umask=umask, exclusive=exclusive, cred=cred_of(caller))
-        return self.make(pb.Request(create=made), parent, name)
+        request = pb.Request()
+        made = request.create  # filled in place: nested constructors take twice as long
+        made.parent, made.name, made.mode, made.umask, made.exclusive = parent, name, mode, umask, exclusive
+        made.cred.CopyFrom(cred_of(caller))
+        return self.make(request, parent, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr:
         made = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))

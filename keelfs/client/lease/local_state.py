@@ -18,14 +18,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from keelfs.client.lease.local_store import LocalStore
+from keelfs.client.lease.new_files import NewFiles
 from keelfs.client.lease.partial_directories import PartialDirectories
 from keelfs.core import codec, entry, footprint, keys
-from keelfs.core.context import Context, load_known
-from keelfs.core.data import extents
+from keelfs.core.context import Context
 from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import LEASED_LEVELS, SPILL_MAX, Extent, Inode, Settings
+from keelfs.core.model import LEASED_LEVELS, Inode, Settings
 from keelfs.core.ops import (
     commit_slices,
     copy_range,
@@ -41,8 +41,9 @@ from keelfs.core.ops import (
 )
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.space.budgets import Stage
-from keelfs.core.tree import contents, directory, inode_removal
+from keelfs.core.tree import directory, inode_removal
 from keelfs.core.txn import WriteTxn
+from keelfs.protocol.wire import accept
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
@@ -152,7 +153,8 @@ class LocalState:
         self.has_limits = False  # False: no directory is under a limit
         self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
-        self._volume = 0
+        self._new_files = NewFiles(self.store)
+        self._volume = self._inline_bytes = 0
         self._may_shed = False
         self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
@@ -166,7 +168,7 @@ class LocalState:
 
     def inode(self, ino: int) -> Inode:
         """One of `inodes`."""
-        return load_known(self.store, ino)
+        return self.store.inode(ino)
 
     def has_contents(self, number: int) -> bool:
         """Whether the bytes of an inline slice are here. If so, some file still uses the slice."""
@@ -201,7 +203,8 @@ class LocalState:
         """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
         self._load_records(lease.ino, dict(zip(lease.keys, lease.values, strict=True)))
         settings = Settings(0, 0, inline_bytes, acl)
-        self._volume = self.inode(lease.ino).volume
+        self._volume, self._inline_bytes = self.inode(lease.ino).volume, inline_bytes
+        self._new_files = NewFiles(self.store)  # the settings may have changed
         self._accounting = _Unlimited(settings, _alone)
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
         # The service may have removed our last directory, and released the owners. This lease can overtake that answer.
@@ -261,6 +264,7 @@ class LocalState:
             if not self.directories:
                 self.owners = None
             self.partial.end(ino)
+            self._new_files.forget(ino)
             dropped += self._drop_entries(ino, store.scan(keys.listings(ino)))
         inode = self.inode(ino)
         if inode.is_dir and inode.nlink and not inode.parent:
@@ -297,6 +301,7 @@ class LocalState:
     def clear(self) -> None:
         """Forget everything."""
         self.store = LocalStore()
+        self._new_files = NewFiles(self.store)
         self.directories.clear()
         self.owners = None
         self.levels.clear()
@@ -317,11 +322,11 @@ class LocalState:
         else:
             result = _APPLY[type(op)](self.store, self._context(now_ns), op)
         if result.parent is not None and result.inode is not None:
-            self.inodes.add(result.inode.ino)
-            self.names[result.inode.ino] = op.name2 if type(op) is entry.Rename else getattr(op, "name", b"")
-            limit = self.directories[result.parent.ino] = self.directories.pop(result.parent.ino)
-            if type(op) is entry.MkDir:
-                self.directories[result.inode.ino] = limit
+            self._named(result.inode.ino, result.parent.ino, op.name2 if type(op) is entry.Rename else getattr(op, "name", b""))
+            if type(op) is entry.Create:
+                self._new_files.learn(op, result)
+            elif type(op) is entry.MkDir:
+                self.directories[result.inode.ino] = self.directories[result.parent.ino]
                 self.levels[result.inode.ino] = self.levels[result.parent.ino] - 1
         elif type(op) is entry.CommitSlices:
             for piece in op.slices:
@@ -329,26 +334,27 @@ class LocalState:
                     self._count_contents(piece.slice, piece.size)
         return result
 
-    def fill(self, commit: pb.CommitSlices, now_ns: int) -> Result | None:
-        """A short way for `apply` of the most frequent commit: one inline slice into an empty file. None: it is another one."""
-        if len(commit.slices) != 1:
-            return None
-        inode, piece, store = self.inode(commit.ino), commit.slices[0], self.store
-        data, number = piece.data, piece.slice
-        if inode.size or inode.allocated or inode.flags or not inode.is_reg or piece.chunk or piece.pos:
-            return None
-        if not 0 < len(data) <= (SPILL_MAX if commit.spills else self._accounting.settings(self._volume).inline_bytes):
-            return None
-        self.version += 1
-        ctx, value = self._context(now_ns), extents.encode([Extent(0, piece.len, number, piece.off, len(data), True)])
-        mtime_ns = commit.mtime_ns if commit.mtime_ns < now_ns or commit.dated else 0
-        more = extents.allocated(0, value)
-        decided = contents.prepare(store, ctx, inode, size=piece.len, more=more, kill_priv=commit.kill_priv, mtime_ns=mtime_ns)
-        store.put(keys.inline(number), data)
-        store.put(keys.chunk(inode.ino, 0), value)
-        contents.write(store, ctx, decided)
-        self._count_contents(number, len(data))
-        return Result(0, "", decided.inode)
+    def change(self, request: pb.Request, kind: str, now_ns: int) -> Result:
+        """`apply` for a request, by a short path if there is one."""
+        if kind == "create":
+            create = request.create
+            if (result := self._new_files.create(create, now_ns, self.version + 1)) is not None:
+                self.version += 1
+                self._named(create.ino, create.parent, create.name)
+                return result
+        elif kind == "commit_slices":
+            commit = request.commit_slices
+            if (result := self._new_files.fill(commit, self._inline_bytes, now_ns, self.version + 1)) is not None:
+                self.version += 1
+                piece = commit.slices[0]
+                self._count_contents(piece.slice, piece.size)
+                return result
+        return self.apply(accept(request, kind), now_ns)
+
+    def _named(self, ino: int, parent: int, name: bytes) -> None:
+        self.inodes.add(ino)
+        self.names[ino] = name
+        self.directories[parent] = self.directories.pop(parent)
 
     def _move(self, op: entry.Rename, now_ns: int) -> Result:
         """Before the core moves a directory, it looks at those above to rule out a cycle. Both parents have the same leased

@@ -12,6 +12,8 @@ from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.context import load_known
+from keelfs.core.model import Inode
 
 _ANY_NUMBER: Final = codec.encode_ranges([(1, 1 << 62)])
 _FIXED: Final = {
@@ -34,12 +36,29 @@ class LocalStore:
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
+        self._drafts: dict[bytes, Inode] = {}  # in place of their values, until the state machine reads them
         self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that scans look for, by their first 9 bytes
         self.variable_bytes = 0
 
     def get(self, key: bytes) -> bytes | None:
         value = self._values.get(key)
-        return _FIXED.get(key[0]) if value is None else value
+        if value is not None:
+            return value
+        if key not in self._drafts:
+            return _FIXED.get(key[0])
+        value = self._values[key] = codec.encode_inode(self._drafts.pop(key))
+        return value
+
+    def inode(self, ino: int) -> Inode:
+        """Raises CorruptState if it is missing."""
+        return self._drafts.get(keys.inode(ino)) or load_known(self, ino)
+
+    def put_inode(self, fields: list[int]) -> Inode:
+        """Store an inode without encoding it."""
+        key = keys.inode(fields[0])
+        self._values.pop(key, None)
+        inode = self._drafts[key] = Inode._make(fields)
+        return inode
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         group = self._groups.get(prefix[:_GROUP], ())
@@ -57,10 +76,12 @@ class LocalStore:
         if kind in _VARIABLE:
             self.variable_bytes += len(value) - len(self._values.get(key, b""))
         self._values[key] = value
+        self._drafts.pop(key, None)
         if kind in _SCANNED:
             self._groups.setdefault(key[:_GROUP], {})[key] = None
 
     def delete(self, key: bytes) -> None:
+        self._drafts.pop(key, None)
         value = self._values.pop(key, None)
         if value is None:
             return

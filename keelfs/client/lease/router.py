@@ -30,7 +30,7 @@ from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
 from keelfs.core.inode import ancestors
 from keelfs.core.model import SPILL_MAX, Ino
 from keelfs.core.snapshots import namespace
-from keelfs.protocol.wire import accept, encode_result
+from keelfs.protocol.wire import encode_success
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
@@ -38,6 +38,7 @@ _Answer = asyncio.Future[pb.Response]
 
 _NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
 _FINDING: Final = frozenset(("unlink", "rmdir", "rename"))  # they name existing entries
+_NAME_FIELDS: Final = {kind: ("name", "name2")[: len(fields.parents)] for kind, fields in footprint.FIELDS.items()}
 #: Changes that do not depend on the journal.
 _INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
 
@@ -236,8 +237,9 @@ class Router:
             return None
         if subdirectories and not state.partial.rests.keys().isdisjoint(subdirectories):  # are they empty?
             return None
-        if namespace.NAME in (getattr(message, "name", b""), getattr(message, "name2", b"")):  # it may exist without a record
-            return None
+        for field in _NAME_FIELDS[kind]:
+            if getattr(message, field) == namespace.NAME:  # it may exist without a record
+                return None
         if state.lacks(kind, message) or (kind == "mkdir" and state.levels.get(message.parent, 1) < 1):
             return None
         if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
@@ -311,8 +313,7 @@ class Router:
             parts = packer.admit_inline(request.commit_slices)
         now_ns = self._link.time.now_ns()
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
-        result = state.fill(request.commit_slices, now_ns) if kind == "commit_slices" else None
-        result = result or state.apply(accept(request, kind), now_ns)
+        result = state.change(request, kind, now_ns)
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
         # `seen`, `before` and `found` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
@@ -329,9 +330,7 @@ class Router:
             pack = packer.add(request.commit_slices, parts, state.has_contents)
         elif kind == "create" and result.inode is not None:
             self._link.session.hold(result.inode.ino)
-        frame = pb.ServerFrame()
-        encode_result(frame, 0, result, shift=0)
-        response = frame.responses[0]
+        encode_success(response := pb.Response(), result, 0)
         if result.existed:  # nothing has changed
             return response
         if self.on_change is not None:

@@ -291,6 +291,12 @@ def allocated(index: int, value: bytes) -> int:
     return max(covered, count * EXTENT_CHARGE + inline // _INLINE_PART - (0 if index else _ALLOWANCE))
 
 
+def only_inline(length: int, slice_id: int, size: int) -> tuple[bytes, int]:
+    """The record of a first chunk that has only the first `length` bytes of an inline slice, and what is `allocated` for it."""
+    value = EMPTY + _RECORD.pack(0, length, slice_id, 0, size | _INLINE)
+    return value, max(length, EXTENT_CHARGE + size // _INLINE_PART - _ALLOWANCE)
+
+
 def growth(index: int, old: bytes, new: bytes) -> int:
     """By how much `allocated` changes."""
     return allocated(index, new) - allocated(index, old)
