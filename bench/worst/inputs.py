@@ -65,7 +65,7 @@ class Inputs:
         self.limit(self.top)
         self.tenant = self.session()
         # While anybody holds a lease, the leader checks every request against the leases.
-        self._holder = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME, leases=True)
+        self._holder = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME, leases=True, acknowledges=True)
         self._holder.do("mkdir", parent=self.root.attached.root, name=b"leased", mode=0o755)
         #: A file with the most links: one on each level of both chains, and the rest below `wide`. Ten are left for requests.
         self.linked = self.file(self.top, b"linked")
