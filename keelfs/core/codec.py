@@ -423,12 +423,13 @@ def decode_ranges(value: bytes) -> list[tuple[int, int]]:
     return list(_PAIR.iter_unpack(memoryview(value)[1:]))
 
 
-def without_first(value: bytes, number: int) -> bytes | None:
-    """The encoded ranges without `number`, if the first range begins with it and has more; otherwise None."""
+def without_first(value: bytes, number: int, count: int = 1) -> bytes | None:
+    """The encoded ranges without `count` numbers from `number` on, if the first range begins with them and has more;
+    otherwise None."""
     if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
         return None
     first, last = _PAIR.unpack_from(value, 1)
-    return _COUNTER.pack(VERSION, first + 1) + value[_COUNTER.size :] if first == number < last else None
+    return _COUNTER.pack(VERSION, first + count) + value[_COUNTER.size :] if first == number <= last - count else None
 
 
 def last_range(value: bytes) -> tuple[int, int]:

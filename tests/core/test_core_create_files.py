@@ -18,6 +18,7 @@ from keelfs.core.entry import ROOT, CreateFiles, Cred, Item, NewFile, NewSlice
 from keelfs.core.entry import SetAttrValid as V
 from keelfs.core.inode import acl, acl_store, inode_flags
 from keelfs.core.model import Ino, Limits
+from keelfs.core.tree import inode_creation
 from tests.core.core_world import SECOND, World
 
 CREDS = [ROOT, ROOT, Cred(0, 0, (), True), Cred(5, 6), Cred(5, 6, (7,), True)]
@@ -157,6 +158,18 @@ def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
     kept, given = (NewFile(world.root, 0, 0, 5 + n, None, None, b"%d" % n, Ino(first + n), 0, 0, 0, 0, None) for n in range(2))
     assert world.do(CreateFiles((kept, given), user)).errno == errno.EDQUOT
     assert world.do(CreateFiles((given, kept), user)).count == 2
+
+
+@pytest.mark.parametrize(
+    ("offsets", "left"), [([0, 1], [2]), ([0, 1, 2], []), ([1, 0], [2]), ([0, 2], [1]), ([0, 0], None), ([0, 1, 2, 3], None)]
+)
+def test_a_batch_uses_up_exactly_its_inode_numbers(offsets: list[int], left: list[int] | None) -> None:
+    world = World()
+    first = world.do(ops.LeaseIds(ops.LEASE_INODES, 3)).first
+    files = [NewFile(world.root, 0, 0, None, None, None, b"%d" % at, Ino(first + n), 0, 0, 0, 0, None) for at, n in enumerate(offsets)]
+    assert world.do(CreateFiles(tuple(files), ROOT)).errno == (errno.EINVAL if left is None else 0)
+    leased = [n for n in range(4) if inode_creation.is_leased(world.txn, world.session, first + n)]
+    assert leased == ([0, 1, 2] if left is None else left)
 
 
 @pytest.mark.parametrize("trash_days", [0, 1])

@@ -76,6 +76,11 @@ def encode(extents: Iterable[Extent]) -> bytes:
     return EMPTY + b"".join([_pack(extent) for extent in extents])
 
 
+def only(length: int, slice_id: int, off: int, size: int, inline: bool) -> bytes:
+    """The record of a chunk with one extent, at its start."""
+    return EMPTY + _RECORD.pack(0, length, slice_id, off, size | _INLINE if inline else size)
+
+
 def decode(value: bytes) -> list[Extent]:
     check(value)
     return [Extent._make(one) for one in fields(memoryview(value)[1:])]
@@ -279,10 +284,10 @@ def allocated(index: int, value: bytes) -> int:
     for, or more if it takes much state (EXTENT_CHARGE). Removing extents never raises this."""
     count = check(value)
     if count == 1:
-        _, covered, slice_id, off, size, is_inline = _at(value, 0)
+        _, covered, slice_id, off, size = _RECORD.unpack_from(value, 1)
         if slice_id == ZEROS:
             covered += off * CHUNK_BYTES
-        inline = size if is_inline else 0
+        inline = size - _INLINE if size >= _INLINE else 0
     elif count:  # byte by byte, which needs no object for each extent
         covered = sum([sum(value[1 + _LENGTH_AT + at :: RECORD_BYTES]) << 24 - 8 * at for at in range(4)])
         inline = inline_bytes(value)

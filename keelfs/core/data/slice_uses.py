@@ -69,13 +69,15 @@ def added(page: bytes | None, session: int, use: Use) -> bytes:
 
 def merged(uses: Iterable[Use]) -> list[Use]:
     """The same effect with fewer uses: a valid join becomes part of the use of its pack just before it."""
-    kept: list[Use] = []
+    firsts: list[Use] = []
+    ends: list[int] = []
     for use in uses:
-        if use.joins and kept and (last := kept[-1])[:2] == use[:2] and last.end <= use.start:
-            kept[-1] = Use(last.slice, last.size, last.start, use.end, last.joins)
+        if use.joins and firsts and firsts[-1][:2] == use[:2] and ends[-1] <= use.start:
+            ends[-1] = use.end
         else:
-            kept.append(use)
-    return kept
+            firsts.append(use)
+            ends.append(use.end)
+    return [use if use.end == end else use._replace(end=end) for use, end in zip(firsts, ends, strict=True)]
 
 
 def close_packs(txn: WriteTxn, deleted: set[int]) -> None:

@@ -24,7 +24,7 @@ from keelfs.core.inode import acl, acl_store, ancestors
 from keelfs.core.inode.inode_flags import require_free
 from keelfs.core.inode.permission import without_suid
 from keelfs.core.inode.usage import Cost, charged, cost_of
-from keelfs.core.model import AT, Extent, Inode
+from keelfs.core.model import AT, Inode
 from keelfs.core.naming import OPEN, require_name
 from keelfs.core.ops import commit_slices, setattr
 from keelfs.core.tree import directory, inode_creation
@@ -70,6 +70,8 @@ class _Batch:
 
     def __init__(self, txn: WriteTxn, ctx: Context, op: CreateFiles) -> None:
         self._txn, self._ctx, self._op = WriteBuffer(txn), ctx, op
+        self._numbers = WriteBuffer(txn)  # apart, because the rules of a create check its number again
+        inode_creation.use_leased(self._numbers, ctx.session, [file.ino for file in op.files])
         self._directories: dict[int, _Directory] = {}
         self._above: set[int] = set()
         self._work = 0
@@ -86,7 +88,6 @@ class _Batch:
         require_name(name, OPEN)
         if directory.find(txn, parent, name) is not None:
             raise FsError(errno.EEXIST, f"the name exists in directory {parent}")
-        inode_creation.keep_leased(txn, ctx.session, inode_creation.take_leased(txn, ctx.session, ino))
         if ctx.accounting.is_journaled:
             at_ns, ctime_ns = journal_time(at_ns, ctx.wall_ns), journal_time(ctime_ns, ctx.wall_ns)
         else:
@@ -149,7 +150,7 @@ class _Batch:
             txn.put(keys.inline(data.slice), data.data)
         elif not data.joins:
             digests.keep(txn, volume, data.slice, data.size, data.digests)
-        value = extents.splice(extents.EMPTY, Extent(0, data.length, data.slice, data.off, data.size, bool(data.data))).value
+        value = extents.only(data.length, data.slice, data.off, data.size, bool(data.data))
         txn.put(keys.chunk(ino, 0), value)
         return extents.allocated(0, value)
 
@@ -178,6 +179,7 @@ class _Batch:
         }
         for parent in parents.values():
             directory.store(txn, parent)
+        self._numbers.commit()
         txn.commit()
         files = tuple(self._files)
         return Result(0, "", last, parents[last.parent], count=len(files), files=files, parents=tuple(parents.values()))

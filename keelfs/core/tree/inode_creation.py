@@ -191,6 +191,17 @@ def keep_leased(txn: WriteTxn, session: int, left: bytes) -> None:
         txn.delete(keys.lease(session))
 
 
+def use_leased(txn: WriteTxn, session: int, numbers: list[int]) -> None:
+    """`take_leased` and `keep_leased` for each of the numbers."""
+    first, count = numbers[0], len(numbers)
+    left = codec.without_first(txn.get(keys.lease(session)) or b"", first, count)
+    if left and numbers == list(range(first, first + count)):
+        keep_leased(txn, session, left)
+        return
+    for number in numbers:
+        keep_leased(txn, session, take_leased(txn, session, number))
+
+
 def is_leased(txn: ReadTxn, session: int, number: int) -> bool:
     """Whether the session may still create an inode with this number."""
     value = txn.get(keys.lease(session))
