@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import stat
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, keys
@@ -41,11 +42,13 @@ _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrVa
 
 
 class Fields(NamedTuple):
-    """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position."""
+    """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position.
+    `batch`: a list of new files, each of which has the `parents`."""
 
     inodes: tuple[str, ...] = ()
     parents: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
+    batch: str = ""
 
 
 _INODE: Final = Fields(inodes=("ino",))
@@ -63,7 +66,7 @@ FIELDS: Final[dict[str, Fields]] = {
     "rename": Fields(parents=("parent", "parent2"), names=("name", "name2")),
     "copy_range": Fields(inodes=("ino", "ino2")),
     "repack": Fields(),  # has a list of inodes
-    "create_files": Fields(),  # has a list of new names
+    "create_files": Fields(parents=("parent",), batch="files"),
 }
 #: Changes of inodes that only the service can make.
 REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
@@ -78,6 +81,17 @@ def is_journaled(kind: str) -> bool:
     return kind in FIELDS and kind not in REMOTE and kind not in NEUTRAL
 
 
+def _parts(kind: str, message: Any) -> Sequence[Any]:
+    """The single changes that a request stands for."""
+    batch = FIELDS[kind].batch
+    return getattr(message, batch)[:FILES_MAX] if batch else (message,)  # a longer one is refused
+
+
+def new_inodes(kind: str, message: Any) -> list[int]:
+    """The numbers that a request chooses for the inodes that it makes."""
+    return [one.ino for one in _parts(kind, message) if one.ino] if kind in CREATING or FIELDS[kind].batch else []
+
+
 def inodes(kind: str, message: Any) -> list[int]:
     """The inodes that a request names by number. `kind` is a key of FIELDS, as in all functions here."""
     if kind == "repack":
@@ -86,19 +100,14 @@ def inodes(kind: str, message: Any) -> list[int]:
 
 
 def parents(kind: str, message: Any) -> list[int]:
-    """The directories whose entries a request uses."""
-    if kind == "create_files":
-        return list(dict.fromkeys([file.parent for file in message.files[:FILES_MAX]]))  # a longer one is refused
-    return [getattr(message, field) for field in FIELDS[kind].parents]
+    """The directories whose entries a request uses, each once."""
+    return list({getattr(one, field): None for field in FIELDS[kind].parents for one in _parts(kind, message)})
 
 
 def names(kind: str, message: Any) -> list[tuple[int, bytes]]:
     """The names that a request uses, new ones included, each with its directory."""
-    if kind == "create_files":
-        return [(file.parent, file.name) for file in message.files[:FILES_MAX]]
-    return [
-        (parent, getattr(message, name, b"")) for parent, name in zip(parents(kind, message), ("name", "name2"), strict=False)
-    ]
+    fields = zip(FIELDS[kind].parents, ("name", "name2"), strict=False)
+    return [(getattr(one, parent), getattr(one, name, b"")) for parent, name in fields for one in _parts(kind, message)]
 
 
 def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
@@ -113,9 +122,9 @@ def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
 
 def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
     """All of `parents`, `inodes` and `entries` by number, and the directories among the entries. One pass, for speed."""
-    if kind == "create_files":
+    inode_fields, parent_fields, name_fields, batch = FIELDS[kind]
+    if batch:
         return parents(kind, message), []
-    inode_fields, parent_fields, name_fields = FIELDS[kind]
     named = [getattr(message, field) for field in parent_fields + inode_fields]
     subdirectories: list[int] = []
     for at, field in enumerate(name_fields):
@@ -156,14 +165,14 @@ def find(txn: ReadTxn, ino: int) -> Inode | None:
 
 def count(kind: str, message: Any) -> int:
     """As how many changes a request counts in a window."""
-    return len(message.files) if kind == "create_files" else 1
+    return len(_parts(kind, message))
 
 
 def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     """The most bytes that a change adds to any one account. Not for clones, nor for directories that move to other limits."""
-    if kind == "create_files":
+    if FIELDS[kind].batch:
         inherited = {parent.ino: parent.attribute_bytes for parent in find_all(txn, parents(kind, message))}
-        return sum([CHANGE_BYTES + file.data.len + inherited.get(file.parent, 0) for file in message.files[:FILES_MAX]])
+        return sum([CHANGE_BYTES + file.data.len + inherited.get(file.parent, 0) for file in _parts(kind, message)])
     cost = CHANGE_BYTES
     if kind == "commit_slices":
         for piece in message.slices:
@@ -201,8 +210,8 @@ def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
     """The users and groups that a change may charge, as far as its inodes exist. Not for clones, whiteouts and the trash."""
     if kind in CREATING:
         return _creators(find(txn, message.parent), message.cred)
-    if kind == "create_files":
-        files = message.files[:FILES_MAX]
+    if FIELDS[kind].batch:
+        files = _parts(kind, message)
         given = [file.uid for file in files if file.HasField("uid")] + [GROUP + one.gid for one in files if one.HasField("gid")]
         return given + [owner for parent in parents(kind, message) for owner in _creators(find(txn, parent), message.cred)]
     if kind in ("commit_slices", "copy_range"):

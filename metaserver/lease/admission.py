@@ -27,7 +27,6 @@ from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Inode, Volume
-from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.tree import directory, inode_creation
@@ -229,16 +228,16 @@ class Admission:
         is_racing = message.ino in self._named if is_chown else not self._assigned.keys().isdisjoint(named)
         if kind == "clone" or is_unborn or (is_racing and kind not in footprint.NEUTRAL):
             scope, cost_bytes = (any_owner(stream.volume),), BYTES_MAX
-        assigns = tuple(named if is_chown else _numbers_taken(kind, message))
+        assigns = tuple(named if is_chown else footprint.new_inodes(kind, message))
         return _Charge(tuple({*charge.scope, *scope}), cost_bytes, charge.rescopes, footprint.count(kind, message), assigns)
 
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.headroom.scope, volume)
         parents = footprint.parents(kind, message)
-        if kind == "create_files":
-            scopes = [scope_of(parents)]
+        if kind == "rename":
+            scopes = [scope_of((ino,)) for ino in parents]
         elif parents:
-            scopes = [scope_of((ino,)) for ino in dict.fromkeys(parents)]
+            scopes = [scope_of(parents)]
         else:
             named = self._inodes(kind, message)[::-1]  # the target of a copy first
             scopes = [scope_of(ino for one in named for ino in ancestors.parents_of(txn, one))]
@@ -342,12 +341,6 @@ class Admission:
         if change.charge is not _FREE:
             self._table.headroom.count_change(change.charge.scope, change.charge.cost_bytes, by, change.charge.changes)
             self._table.bar(change.volume, by * change.charge.rescopes)
-
-
-def _numbers_taken(kind: str, message: Any) -> list[int]:
-    """The numbers that a request chooses for its new inodes."""
-    made = message.files[:FILES_MAX] if kind == "create_files" else [message] * (kind in footprint.CREATING)
-    return [one.ino for one in made if one.ino]
 
 
 def _tops(stream: Stream) -> tuple[int, ...]:

@@ -81,7 +81,7 @@ class GrowthLimits:
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
         size = _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0
         try:
-            if is_limited and size and not subtree.is_whole and kind != "create_files":
+            if is_limited and size and not subtree.is_whole and footprint.inodes(kind, message):
                 self._require_quota(subtree, kind, message, size)
             if is_limited and request.at_ns:
                 owners = [] if session.volume in self._owners_unlimited else footprint.owners(self._txn, kind, message)

@@ -166,7 +166,10 @@ def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
 def test_a_batch_uses_up_exactly_its_inode_numbers(offsets: list[int], left: list[int] | None) -> None:
     world = World()
     first = world.do(ops.LeaseIds(ops.LEASE_INODES, 3)).first
-    files = [NewFile(world.root, 0, 0, None, None, None, b"%d" % at, Ino(first + n), 0, 0, 0, 0, None) for at, n in enumerate(offsets)]
+    files = [
+        NewFile(world.root, 0, 0, None, None, None, b"%d" % at, Ino(first + n), 0, 0, 0, 0, None)
+        for at, n in enumerate(offsets)
+    ]
     assert world.do(CreateFiles(tuple(files), ROOT)).errno == (errno.EINVAL if left is None else 0)
     leased = [n for n in range(4) if inode_creation.is_leased(world.txn, world.session, first + n)]
     assert leased == ([0, 1, 2] if left is None else left)
