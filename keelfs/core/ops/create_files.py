@@ -59,19 +59,20 @@ class _Directory:
 def apply(txn: WriteTxn, ctx: Context, op: CreateFiles) -> Result:
     if not op.files:
         raise FsError(errno.EINVAL, "the batch has no files")
-    batch = _Batch(txn, ctx, op)
-    for file in op.files:
-        batch.add(file)
+    buffer = WriteBuffer(txn)
+    batch = _Batch(buffer, ctx, op)
+    shapes = [batch.shape_of(file) for file in op.files]
+    inode_creation.use_leased(buffer, ctx.session, [file.ino for file in op.files])
+    for file, shape in zip(op.files, shapes, strict=True):
+        batch.add(file, shape)
     return batch.finish()
 
 
 class _Batch:
     """Nothing changes before `finish` has passed its checks."""
 
-    def __init__(self, txn: WriteTxn, ctx: Context, op: CreateFiles) -> None:
-        self._txn, self._ctx, self._op = WriteBuffer(txn), ctx, op
-        self._numbers = WriteBuffer(txn)  # apart, because the rules of a create check its number again
-        inode_creation.use_leased(self._numbers, ctx.session, [file.ino for file in op.files])
+    def __init__(self, txn: WriteBuffer, ctx: Context, op: CreateFiles) -> None:
+        self._txn, self._ctx, self._op = txn, ctx, op
         self._directories: dict[int, _Directory] = {}
         self._above: set[int] = set()
         self._work = 0
@@ -80,11 +81,13 @@ class _Batch:
         self._created: list[Inode] = []  # of each file's shape
         self._uses: list[Use] = []
 
-    def add(self, file: NewFile) -> None:
+    def shape_of(self, file: NewFile) -> _Shape:
+        key = file.shape, file.data is None and self._op.kill_priv
+        return self._shapes.get(key) or self._shapes.setdefault(key, self._shape(file))
+
+    def add(self, file: NewFile, shape: _Shape) -> None:
         txn, ctx = self._txn, self._ctx
         parent, _, _, _, _, _, name, ino, at_ns, atime_ns, mtime_ns, ctime_ns, data = file
-        key = file.shape, data is None and self._op.kill_priv
-        shape = self._shapes.get(key) or self._shapes.setdefault(key, self._shape(file))
         require_name(name, OPEN)
         if directory.find(txn, parent, name) is not None:
             raise FsError(errno.EEXIST, f"the name exists in directory {parent}")
@@ -179,7 +182,6 @@ class _Batch:
         }
         for parent in parents.values():
             directory.store(txn, parent)
-        self._numbers.commit()
         txn.commit()
         files = tuple(self._files)
         return Result(0, "", last, parents[last.parent], count=len(files), files=files, parents=tuple(parents.values()))
