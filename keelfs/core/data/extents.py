@@ -283,6 +283,8 @@ def allocated(index: int, value: bytes) -> int:
     """The bytes that are charged for the record of chunk `index`: those that its extents cover, in all chunks that it stands
     for, or more if it takes much state (EXTENT_CHARGE). Removing extents never raises this."""
     count = check(value)
+    covered: int
+    inline: int
     if count == 1:
         _, covered, slice_id, off, size = _RECORD.unpack_from(value, 1)
         if slice_id == ZEROS:
