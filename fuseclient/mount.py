@@ -334,6 +334,7 @@ def _file_system(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
         negative_ttl_s=entry_ttl_s,
+        prefetch=config.prefetch,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),

@@ -50,6 +50,7 @@ class Client:
         self.config, self.meta, self.parts = config, meta, parts
         self._stack = stack
         options = Options(
+            prefetch=config.prefetch,
             strong=config.consistency == "strong",
             atime=NOATIME if self.is_read_only else RELATIME,
             acl=meta.settings.acl,

@@ -75,7 +75,7 @@ class ClientConfig:
     buffer_bytes: int = 300 << 20
     data_processes: int = 0  # they share half of the buffer
     store: StoreLimits = field(default_factory=StoreLimits)
-    prefetch: bool = True  # warmup/learning.py
+    prefetch: bool = True  # load what programs will probably read next
     consistency: str = "session"
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: Access = field(default_factory=Access)
@@ -256,6 +256,7 @@ async def _data_path(
             block_bytes=meta.settings.block_bytes,
             inline_bytes=meta.settings.inline_bytes,
             buffer_bytes=config.buffer_bytes // 2 if config.data_processes else config.buffer_bytes,
+            prefetch=config.prefetch,
             store=config.store,
             codec=codec,
         )

@@ -54,6 +54,7 @@ class Options:
     entries_max: int = ENTRIES_MAX
     huge_directory: int = HUGE
     page_entries: int = PAGE_ENTRIES
+    prefetch: bool = True  # cache/lookahead.py
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
     acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
 
@@ -104,7 +105,7 @@ class FileSystem:
         self._data = data
         cache = self.cache = _caches(meta, data, reservation, options)
         times = self._times = AccessTimes(cache, options.atime)
-        self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s)
+        self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s, options.prefetch)
         self.names = Namespace(cache, self.listings)
         self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
         self.io = FileIo(cache, self.names, self.listings, times, self._idle)

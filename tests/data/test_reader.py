@@ -7,6 +7,7 @@ import errno
 import os
 import struct
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -67,6 +68,17 @@ async def world() -> AsyncIterator[World]:
 async def _read(file: StoredFile, offset: int, size: int) -> bytes:
     parts = file.read(offset, size)
     return b"".join(parts if isinstance(parts, (list, tuple)) else await parts)
+
+
+@pytest.mark.parametrize(
+    ("head", "prefetch", "blocks"), [(b"\x7fELF", True, 6), (b"\x7fELF", False, 1), (b"data", True, 1)], ids=str
+)
+async def test_a_library_is_fetched_whole_at_its_first_read(world: World, head: bytes, prefetch: bool, blocks: int) -> None:
+    await world.fill(head + CONTENT[4:])
+    world.settings = replace(world.settings, prefetch=prefetch)
+    assert await _read(world.file(), 0, 4) == head
+    await world.paths[-1].transfers.source.background.wait()
+    assert len(world.store.gets) == blocks
 
 
 async def test_a_small_random_read_fetches_little(world: World) -> None:

@@ -15,6 +15,7 @@ from test_filesystem_names import answer
 
 from keelfs.client.attr import Attr
 from keelfs.client.cache import lookahead
+from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.lease import demand
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.metaserver.serving import listing_pages
@@ -86,6 +87,36 @@ async def test_a_few_reads_and_listings_bring_no_contents(both: Scene, monkeypat
     assert await answer(listings.readdir(other, listings.opendir(other, USER).fh, 0, plus=True))
     assert counts["readdir"]
     assert not counts["first_chunks"]
+
+
+async def test_a_listing_answers_the_first_lookup_in_a_new_directory(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    await both.one.ino("other")
+    await begin_reading(both.one, FIRST + 1)
+    counts = count_requests(both.one, monkeypatch)
+    assert await both.one.read("other/f") == b"f"
+    assert counts == {"first_chunks": 1}
+
+
+async def test_without_prefetch_nothing_is_listed_ahead(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    both.one.fs = FileSystem(both.one.meta, both.one.fs.cache.data, Options(prefetch=False))
+    counts = count_requests(both.one, monkeypatch)
+    await begin_reading(both.one, FILES)
+    assert (counts["open"], counts["first_chunks"]) == (FILES, 0)
+
+
+async def test_a_small_file_in_memory_needs_no_reader_until_it_changes(both: Scene) -> None:
+    await begin_reading(both.one, FILES)
+    fs, ino = both.one.fs, await both.one.ino("d/8")
+    fs.cache.pages.drop(ino)
+    fh = (await fs.io.open(ino, os.O_RDONLY, USER)).fh
+    assert b"".join(await answer(fs.io.read(ino, fh, 0, 8192))) == contents(8)
+    assert fs.cache.files[ino].used is None
+    assert b"".join(await answer(fs.io.read(ino, fh, 0, 10))) == contents(8)[:10]
+    other = await both.one.ino("d/5")
+    fs.cache.pages.drop(other)
+    fh = (await fs.io.open(other, os.O_RDONLY, USER)).fh
+    await both.two.write("d/5", b"x" * 5000, flags=0)
+    assert b"".join(await answer(fs.io.read(other, fh, 0, 8192))) == b"x" * 5000
 
 
 @pytest.mark.parametrize("writer", ["one", "two"])

@@ -70,7 +70,7 @@ class ReadOptions:
         int, typer.Option(metavar="N", min=0, max=64, help="More processes that fetch blocks, for reads above 3 GB/s.")
     ] = 0
     no_prefetch: Annotated[
-        bool, typer.Option("--no-prefetch", help="Do not load whole models and directories of samples ahead of their readers.")
+        bool, typer.Option("--no-prefetch", help="Do not load models, libraries and small files ahead of their readers.")
     ] = False
     passthrough: Annotated[
         str,

@@ -37,6 +37,8 @@ _RANGED_BLOCKS_MAX: Final = 1024
 #: count, or random samples from a large data set would keep fetching whole packs.
 _PACK_RANGED_MAX: Final = 3
 _RECENT_PACKS: Final = 32
+#: A program that has read two files of a pack in a row will do the same in the next packs. So many are fetched whole at once.
+PACKS_ON_TRUST: Final = 8
 
 _log = get_logger(__name__)
 
@@ -68,6 +70,8 @@ class BlockSource:
         self._running: dict[BlockRef, list[_Running]] = {}
         self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_RANGED_BLOCKS_MAX)
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
+        self._trust_max = PACKS_ON_TRUST if settings.prefetch else 0
+        self._trust = 0
         self.background = BackgroundTasks(awaited=True)
         self.prefetches = 0
         self.memory_hits = self.memory_misses = 0
@@ -166,7 +170,9 @@ class BlockSource:
         recent = self._recent_packs
         is_again = bool(recent) and recent[-1] == ref  # programs that read a tree stay near the files that they have read
         recent.append(ref)
-        if is_again or recent.count(ref) > _PACK_RANGED_MAX:
+        is_trusted = self._trust > 0
+        self._trust = self._trust_max if is_again else self._trust - is_trusted
+        if is_again or is_trusted or recent.count(ref) > _PACK_RANGED_MAX:
             return Span(0, ref.size)
         return Span(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
 

@@ -113,6 +113,9 @@ class DataPath(Protocol):
     def file(self, attr: Attr) -> FileData:
         """The contents of the regular file with these attributes."""
 
+    def cached_contents(self, first: ChunkMap, size: int) -> memoryview | None:
+        """All `size` bytes of a clean file whose chunk 0 has this map, if they are one piece of a block that is at hand."""
+
     async def store(self) -> int:
         """Flush all dirty data. Returns how many files failed."""
 

@@ -29,7 +29,7 @@ from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.writer import WriteLog
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.object_store import ObjectStore
-from keelfs.objects.slices import NewSlice
+from keelfs.objects.slices import ZEROS, ChunkMap, NewSlice
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.block_cache import BlockCache
@@ -113,6 +113,17 @@ class StoreDataPath:
         made = StoredFile(attr, self._settings, self._service, self.transfers, self._now_ns, self._hooks)
         self._files[made.ino] = made
         return made
+
+    def cached_contents(self, first: ChunkMap, size: int) -> memoryview | None:
+        if len(first.extents) != 1:
+            return None
+        pos, length, slice_id, off, slice_size, is_inline = first.extents[0]
+        if pos or length != size or is_inline or slice_id == ZEROS or slice_size > self._settings.block_bytes:
+            return None
+        source = self.transfers.source
+        found = source.read_now(BlockRef(slice_id, 0, slice_size), off, size)
+        source.memory_misses -= found is None  # the file's reader counts it
+        return found
 
     async def close(self) -> int:
         """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged. Returns the number of

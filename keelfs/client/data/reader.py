@@ -40,6 +40,9 @@ _ZEROS: Final = memoryview(bytes(1 << 20))
 _SEGMENTS_MAX: Final = 4
 #: A read of this size fetches whole blocks also at its ends: its neighbours will need the rest. The kernel's are shorter.
 _LONG_BYTES: Final = 4 << 20
+#: Programs and shared libraries are mapped and read by page faults, each of which would wait for its own block.
+_ELF: Final = b"\x7fELF"
+_ELF_BYTES_MAX: Final = 32 << 20
 
 _log = get_logger(__name__)
 
@@ -85,6 +88,7 @@ class Reader:
         self._ino = ino
         self._block_bytes = settings.block_bytes
         self._codec = settings.codec
+        self._elf_bytes_max = _ELF_BYTES_MAX if settings.prefetch else 0
         self._source = transfers.source
         self._maps = maps
         self._dirty = dirty
@@ -137,7 +141,7 @@ class Reader:
                 self._prefetch(stream, offset, waits=True)
                 unit = stream.unit
             try:
-                return await self._fill(parts, unit)
+                filled = await self._fill(parts, unit)
             except ObjectMissing as missing:
                 if missing.key == missed:
                     _log.error("an object of a file is missing", ino=self._ino, key=missing.key)
@@ -145,6 +149,11 @@ class Reader:
                 missed = missing.key
                 parts = None
                 self._maps.drop(self._maps.version)
+                continue
+            if stream is not None and not offset and filled[0][:4] == _ELF and (end := self._sizes()[1]) <= self._elf_bytes_max:
+                stream.window = stream.continued = end  # as if it had earned that much read-ahead
+                self._prefetch(stream, offset, waits=False)
+            return filled
 
     async def _fill(self, parts: list[Buffer | _Wanted], unit: int) -> Sequence[Buffer]:
         """Replace each _Wanted with its data. `unit`: see BlockSource.read."""

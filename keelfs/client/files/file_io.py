@@ -363,11 +363,16 @@ class FileIo:
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
-        if file is None or file.stale or file.shrunk or offset > file.data.size:
+        if file is None or file.stale or file.shrunk or (offset and offset > file.data.size):
             return self._read(ino, fh, offset, size)
         if file.unread:
             self._first_read(file)
         file.paged = True
+        # Most small files get this one read. Setting up their `data` would take longer than the read itself.
+        if not offset and file.used is None and file.first_map is not None and size >= (whole := size_of(file.attr)):
+            contents = file.path.cached_contents(file.first_map, whole)
+            if contents is not None:
+                return (contents,)
         return file.data.read(offset, size)
 
     def _first_read(self, file: OpenFile) -> None:

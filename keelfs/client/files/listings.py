@@ -76,6 +76,7 @@ class Listings:
         clock: Callable[[], float],
         page_entries: int = PAGE_ENTRIES,
         entry_ttl_s: float = 0.0,
+        prefetch: bool = True,
     ) -> None:
         self._cache = cache
         self._times = times
@@ -85,6 +86,7 @@ class Listings:
         self._handles = cache.handles
         self._clock = clock
         self._page_entries = page_entries
+        self._prefetches = prefetch
         self._ahead = Lookahead(clock)
         self._walks: dict[int, asyncio.Task[object]] = {}  # by directory
         cache.meta.events.reset.subscribe(lambda _: self._ahead.clear())
@@ -349,15 +351,27 @@ class Listings:
 
     # lookahead
 
-    def first_read(self, attr: Attr) -> ChunkMap | None:
+    def first_read(self, attr: Attr, *, is_requested: bool = False) -> ChunkMap | None:
         """A program begins to read a file of which the mount knows only these current attributes. Returns the map of its first
-        chunk, if a listing has brought it. The file then had a name outside the trash."""
-        found, parent = self._ahead.take(attr), parent_of(attr)
-        if parent and parent not in self._walks and len(self._walks) < _WALKS_MAX and self._looks_ahead:
-            progress = self._ahead.progress(parent)
-            if progress.cursor != END or progress.below:
-                self._start_walk(parent, self._walk(parent))
+        chunk, if a listing has brought it. The file then had a name outside the trash. `is_requested`: by a warm-up."""
+        if not (self._prefetches or is_requested):
+            return None
+        found = self._ahead.take(attr)
+        if parent := parent_of(attr):
+            self._look_into(parent)
         return _map_of(found)
+
+    def look_ahead(self, directory: Directory) -> None:
+        """A lookup has missed the cache. If the lookahead wants the directory's next page, that can answer it."""
+        if directory.page is None and not directory.huge and self._wants_chunks(directory):
+            self._start_page(directory)
+            self._look_into(directory.ino)
+
+    def _look_into(self, ino: int) -> None:
+        if ino not in self._walks and len(self._walks) < _WALKS_MAX and self._looks_ahead:
+            progress = self._ahead.progress(ino)
+            if progress.cursor != END or progress.below:
+                self._start_walk(ino, self._walk(ino))
 
     def known_map(self, ino: int) -> ChunkMap | None:
         """The map of a file's first chunk, if it is cached."""

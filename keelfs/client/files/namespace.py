@@ -74,6 +74,7 @@ class Namespace:
 
     async def _ask(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
         directory = self._dirs.at(parent)
+        self._listings.look_ahead(directory)
         if directory.page is not None:
             # The listing is being read anyway: the page under way may contain this name.
             await self._listings.page(directory)

@@ -49,7 +49,7 @@ class Blocks:
         if files is not None and not offset and files.cache.meta.attachment.snapshot:
             tick = files.cache.attrs.tick
             attr = files.cache.attrs.get(ino) or await files.attributes.ask_server(ino)
-            if (first := files.listings.first_read(attr)) is not None:
+            if (first := files.listings.first_read(attr, is_requested=True)) is not None:
                 files.cache.learn_map(attr, first, tick)
                 return self._blocks(first, ino, 0, 0, length)
         return await self.of(ino, offset, length)
