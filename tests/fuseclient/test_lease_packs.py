@@ -16,7 +16,7 @@ from test_filesystem_files import close, write
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
-from keelfs.client.lease import packer
+from keelfs.client.lease import journal, packer
 from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import keys, reads
@@ -127,6 +127,18 @@ async def test_closed_files_survive_a_full_store_and_the_next_close_reports_it(b
     with pytest.raises(FsError, match="ENOSPC"):
         await both.one.write("d/g", DATA)
     assert await both.two.read("d/f") == DATA * 100
+
+
+async def test_a_stream_of_tiny_files_survives_a_full_store(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "STREAM_FILES", 0)
+    monkeypatch.setattr(journal, "WRITE_BACK_S", 3600)
+    await both.one.write("d/first", b"x")  # waits for slice numbers
+    both.store.fail_puts += [ObjectStoreFull("full")] * 2
+    for name in ("d/spilled", "d/inline"):
+        await both.one.write(name, DATA[:4096])
+        await both.one.sync()
+        assert await both.two.read(name) == DATA[:4096]
+    assert len(both.store.fail_puts) == 1
 
 
 async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
