@@ -141,12 +141,14 @@ class _Volume:
 
 
 class UsageAccounting:
-    """All accounts that one entry touches. `is_journaled`: the current item comes from a mount's journal."""
+    """All accounts that one entry touches. `is_journaled`: the current item comes from a mount's journal.
+    `trash_places`: the directory of the trash that takes removals, by volume and uid. Cleared when a directory moves or ends."""
 
     def __init__(self, txn: WriteTxn, now_ns: int) -> None:
         self._txn = txn
         self._now_ns = now_ns
         self.is_journaled = False
+        self.trash_places: dict[tuple[int, int], int] = {}
         self._volumes: dict[int, _Volume] = {}
         self._trees: dict[int, _Account] = {}
         self._paths: dict[int, dict[int, _Account]] = {}  # see `_path`; cleared when a directory moves
@@ -632,6 +634,7 @@ class UsageAccounting:
         """Move a directory's account to another parent, after the caller has moved its usage."""
         account = self._tree(ino)
         self._paths.clear()
+        self.trash_places.clear()
         account.parent = parent
         account.changed = True
         self._raise_heights(account)
@@ -650,6 +653,7 @@ class UsageAccounting:
             self._txn.delete(keys.limited(inode.volume, inode.ino))
         del self._trees[inode.ino]
         self._paths.pop(inode.ino, None)  # it is empty, so no other path has it
+        self.trash_places.clear()
         self._txn.delete(keys.tree(inode.ino))
 
     # --- volumes and limits -------------------------------------------------------------------------------------------
@@ -699,7 +703,7 @@ class UsageAccounting:
         """Write all changes so far and forget all accounts, so that they are read again. For a repair, which changes them in
         the state."""
         self.close()
-        for kept in (self._volumes, self._trees, self._paths, self._owners, self._charged):
+        for kept in (self._volumes, self._trees, self._paths, self._owners, self._charged, self.trash_places):
             kept.clear()
 
     def close(self) -> None:

@@ -144,6 +144,9 @@ def origin_of(label: bytes, full_name: bytes | None) -> tuple[int, bytes]:
 
 def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode, bytes]]) -> Inode:
     """The trash directory for this hour and owner, created if missing. FsError if it cannot be."""
+    places, owner = ctx.accounting.trash_places, (inode.volume, inode.uid)
+    if owner in places:
+        return load_known(txn, places[owner])
     kept = of_volume(txn, inode.volume)
     assert kept is not None
     place = load_known(txn, kept.ino)
@@ -162,6 +165,7 @@ def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode
         if flags & IMMUTABLE and (entry is None or place.btime_ns < ctx.entry_ns):  # a clock may show an hour twice
             place = place._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS))
             directory.store(txn, place)
+    places[owner] = place.ino
     return place
 
 
