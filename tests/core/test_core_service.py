@@ -243,6 +243,14 @@ def test_an_eviction_reports_its_slices_entries_and_open_files() -> None:
     assert [inode.ino for inode, _ in result.survivors] == [victims[1]]
 
 
+def test_a_removal_after_an_eviction_in_the_same_entry_gets_a_new_directory() -> None:
+    world = after("create /a 0644; create /b 0644", TRASH).world
+    evict = e.Sweep(world.volume, 100, (), 1 << 62, victims=(world.resolve("/a"),))
+    items = [Item(0, 0, 0, op) for op in (e.Unlink(world.root, b"a", ROOT), evict, e.Unlink(world.root, b"b", ROOT))]
+    first, _, second = machine.apply(world.txn, e.Entry(world.index + 1, world.now_ns, tuple(items), world.volume))
+    assert first.arrivals[-1][0].ino != second.arrivals[-1][0].ino
+
+
 def test_a_session_is_closed_even_if_its_locks_are_damaged() -> None:
     world = after("create /f 0644").world
     ino = world.resolve("/f")

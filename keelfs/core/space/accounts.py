@@ -142,7 +142,7 @@ class _Volume:
 
 class UsageAccounting:
     """All accounts that one entry touches. `is_journaled`: the current item comes from a mount's journal.
-    `trash_places`: the directory of the trash that takes removals, by volume and uid. Cleared when a directory moves or ends."""
+    `trash_places`: where the trash takes removals, by volume and uid. Cleared when a directory moves or ends."""
 
     def __init__(self, txn: WriteTxn, now_ns: int) -> None:
         self._txn = txn
