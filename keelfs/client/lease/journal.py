@@ -7,8 +7,8 @@ pack is not stored yet cannot go to the session. It waits in a queue here, and s
 New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed and it is full,
 idle or GROW_S old; before that, only by a change that does not fit, a barrier, or after HOLD_S. A file that is open then is
 *split*: its data follows its create, so its `close` waits for the service (invariant L8). Its commit seals the next batch and
-may split further files. To end that chain, new creates wait until the commit is answered. A split costs a round trip and an upload.
-So a mkdir or a rename lets other threads close their files first.
+may split further files. To end that chain, new creates wait until the commit is answered. A split costs a round trip
+and an upload. So a mkdir or a rename lets other threads close their files first.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.
