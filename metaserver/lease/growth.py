@@ -46,11 +46,12 @@ _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
 
 @dataclass(slots=True)
 class _Window:
-    """`pending`: the costs of unanswered changes by seq. `spent_bytes`: answered when the session had to stop already.
-    `owners`: the accounts of the users and groups that the unanswered changes have named."""
+    """`pending`: the cost and the footprint.count of each unanswered request, by seq. `spent_bytes`: answered when the
+    session had to stop already. `owners`: the accounts of the users and groups that the unanswered changes have named."""
 
-    pending: dict[int, int] = field(default_factory=dict)
+    pending: dict[int, tuple[int, int]] = field(default_factory=dict)
     pending_bytes: int = 0
+    pending_changes: int = 0
     spent_bytes: int = 0
     owners: set[bytes] = field(default_factory=set)
 
@@ -87,8 +88,8 @@ class GrowthLimits:
                 owners = [] if session.volume in self._owners_unlimited else footprint.owners(self._txn, kind, message)
                 if kind == "setattr" and owners and (inode := footprint.find(self._txn, message.ino)):
                     size = footprint.given_bytes(inode, message)
-                cost = size + footprint.count(kind, message) * footprint.CHANGE_BYTES
-                self._take_window(session.id, subtree, request.seq, cost, owner_scope(session.volume, owners))
+                changes = footprint.count(kind, message)
+                self._take_window(session.id, subtree, request.seq, size, changes, owner_scope(session.volume, owners))
             if size > STEP_BYTES:
                 self._take_step(session, request.seq, size)
         except CorruptState:
@@ -99,8 +100,9 @@ class GrowthLimits:
         if self._steps:
             adjust(self._steps_bytes, volume, -self._steps.pop((session, seq), 0))
         if (window := self._windows.get(session)) is not None:
-            cost = window.pending.pop(seq, 0)
+            cost, changes = window.pending.pop(seq, (0, 0))
             window.pending_bytes -= cost
+            window.pending_changes -= changes
             if answered and not self._table.may_go_on(session):
                 window.spent_bytes += cost
 
@@ -117,7 +119,7 @@ class GrowthLimits:
         (used, _), _ = ledger(self._txn, volume)
         return used
 
-    def _take_window(self, session: int, subtree: Subtree, seq: int, cost: int, owners: Scope) -> None:
+    def _take_window(self, session: int, subtree: Subtree, seq: int, size: int, changes: int, owners: Scope) -> None:
         """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is
         headroom. A recalled one may be older than the first quota of a user or group, and have reserved none."""
         window, table = self._windows[session], self._table
@@ -131,16 +133,17 @@ class GrowthLimits:
         if len(window.owners) > 2 * OWNERS_MAX:
             raise FsError(errno.EDQUOT, "the journal charges too many users and groups")
         window.owners.update(owners)
-        pending = window.pending_bytes + cost
+        cost = size + changes * footprint.CHANGE_BYTES
+        pending, pending_changes = window.pending_bytes + cost, window.pending_changes + changes
         exceeds = pending + window.spent_bytes > footprint.WINDOW_BYTES
         if exceeds or not (is_reserved and table.count(session)):  # otherwise its headroom is kept
             scope = (*table.headroom.scope(subtree.volume, (subtree.top,)), *window.owners)
-            others = table.headroom.displaced(scope, pending) - {session}
+            others = table.headroom.displaced(scope, pending, pending_changes) - {session}
             if others and exceeds:
                 number = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
                 raise FsError(number, "the journal exceeds its window, and other mounts need the remaining headroom")
             table.wait([(other, EVERYTHING) for other in others])
-        window.pending[seq], window.pending_bytes = cost, pending
+        window.pending[seq], window.pending_bytes, window.pending_changes = (cost, changes), pending, pending_changes
 
     def _take_step(self, session: LiveSession, seq: int, size: int) -> None:
         if (session.id, seq) in self._steps:
