@@ -220,7 +220,7 @@ def draw(table: str, file: Path) -> None:
         }
         for mode in (_DEFAULT, _DURABLE)
     }
-    if not series[_DEFAULT] or (version := re.search(r"Origin of JuiceFS ([\d.]+):", table)) is None:
+    if not all(series.values()) or (version := re.search(r"Origin of JuiceFS ([\d.]+):", table)) is None:
         raise BenchError("the chart needs a run of the part `changes`")
     charts.draw_ratios(
         file, f"Speed of KeelFS on three nodes relative to JuiceFS {version[1]} on Redis (more is better)", series

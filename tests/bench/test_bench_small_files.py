@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench import recording, report, small_files
+from bench import recording, small_files
 from bench.programs import BenchError
 
 
@@ -31,12 +31,16 @@ def test_a_speed_misses_its_goal_from_below() -> None:
 
 
 def test_the_chart_in_the_readme_shows_the_recorded_table(tmp_path: Path) -> None:
-    if (table := recording.recorded(small_files.TABLE)) == report.NOT_RECORDED:
-        pytest.skip("run python -m bench.small_files --record")
-    small_files.draw(table, tmp_path / "speed.svg")
-    assert words(tmp_path / "speed.svg") == words(small_files.CHART)
+    small_files.draw(recording.recorded(small_files.TABLE), tmp_path / "speed.svg")
+    shown = words(small_files.CHART)
+    assert shown == words(tmp_path / "speed.svg")
+    assert {"default", "-o dirsync"} < {*shown}
+    root = recording.DOCUMENT.parents[1]
+    assert f"]({small_files.CHART.relative_to(root)})" in (root / "README.md").read_text()
 
 
-def test_no_chart_is_drawn_from_half_a_run(tmp_path: Path) -> None:
+@pytest.mark.parametrize("missing", ["default", "-o dirsync"])
+def test_no_chart_is_drawn_without_one_of_the_modes(tmp_path: Path, missing: str) -> None:
+    rows = [row for row in recording.recorded(small_files.TABLE).splitlines() if f": {missing}, against" not in row]
     with pytest.raises(BenchError, match="needs a run of the part `changes`"):
-        small_files.draw("Origin of JuiceFS 1.4.2: not stated.", tmp_path / "speed.svg")
+        small_files.draw("\n".join(rows), tmp_path / "speed.svg")
