@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
 import random
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,8 +20,11 @@ import pytest
 from keelfs.admin_client import AdminClient, client_for
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import server_admin_addresses
+from keelfs.core.entry import QUOTA_USER
 from keelfs.protos import admin_pb2
-from tests.cluster import VOLUME, Cluster, keelfs
+from tests.cluster import DURABILITY, VOLUME, Cluster, keelfs
+from tests.forks import Fork
+from tests.fuse.users import ALICE, as_user, become
 from tests.waiting import let_pass, wait_for
 
 WRITERS = 16
@@ -136,6 +141,72 @@ def test_a_limit_holds_through_the_loss_of_leaders(home: Path) -> None:
         for name in ("one", "two"):
             cluster.unmount(name)
         cluster.same_state()
+
+
+def add_files(folder: Path, count: int | None) -> int:
+    """Make a directory with `count` small files, or with as many as the quota allows. Each has its path as contents, and
+    every fourth is then extended to 2 MiB. Returns how many were written."""
+    folder.mkdir()
+    for number in itertools.islice(itertools.count(), count):
+        try:
+            with open(folder / str(number), "xb", buffering=0) as file:
+                file.write(f"{folder.name}/{number}".encode())
+                if number % 4 == 0:
+                    with contextlib.suppress(OSError):  # smaller files take the rest
+                        os.posix_fallocate(file.fileno(), 0, 2 * MIB)
+        except OSError as error:
+            assert (count, error.errno) == (None, errno.EDQUOT)  # noqa: PT017
+            return number
+    return number + 1
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(DURABILITY != "async", reason="needs leases")
+def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: Path) -> None:
+    with Cluster(home, 3) as cluster:
+        cluster.start()
+        tops = [cluster.mount("one"), cluster.mount("two")]
+        tops[0].chmod(0o777)
+        cluster.keelfs("quota", "set", cluster.url, "--uid", ALICE.uid, "--bytes", "600MiB")
+        written: dict[str, int] = {}
+
+        def add_under_leases(name: str) -> None:
+            for top in tops:
+                folder = top / f"{name}-{top.name}"
+                written[folder.name] = as_user(ALICE, partial(add_files, folder, 20))
+                assert cluster.holder(folder / "19"), folder
+
+        add_under_leases("before")
+        leader = cluster.leader()
+        cluster.freeze(leader)  # so the mounts answer changes that no server gets
+        for top in tops:
+            folder = top / f"before-{top.name}"
+            assert as_user(ALICE, partial((folder / "20").write_text, f"{folder.name}/20")) > 0
+            written[folder.name] += 1
+        cluster.kill(leader)
+        cluster.nodes[leader].start()
+        cluster.healthy()
+        add_under_leases("after")
+
+        leader = cluster.leader()
+        writers = {top.name: Fork(lambda top=top: become(ALICE) or add_files(top / top.name, None)) for top in tops}
+        whose = admin_pb2.QuotaRequest(volume=VOLUME, kind=QUOTA_USER, number=ALICE.uid)
+        with cluster.admin() as client:
+            wait_for(lambda: client.quota(whose).bytes_used > 100 * MIB, "the writers")
+            cluster.kill(leader)
+            written |= {name: writer.result() for name, writer in writers.items()}
+            written["rest"] = as_user(ALICE, partial(add_files, tops[0] / "rest", None))  # what the other had reserved
+            for name, count in written.items():
+                for top, number in itertools.product(tops, range(count)):
+                    with open(top / name / str(number), "rb") as file:
+                        assert file.read(100).rstrip(b"\0") == f"{name}/{number}".encode()
+            assert client.quota(whose).bytes_used == 600 * MIB, written
+        cluster.nodes[leader].start()
+        for top in tops:
+            cluster.unmount(top.name)
+            assert "set aside" not in cluster.log(top.name)
+        cluster.same_state()
+        cluster.keelfs("fsck", cluster.url)
 
 
 def spend(folder: Path, count: int = 50) -> float:
