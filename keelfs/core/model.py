@@ -60,7 +60,8 @@ DIRECTORY_SIZE: Final = 4096
 #: The cookie of a directory's first entry: 1 and 2 are left for "." and "..", which the client lists itself.
 FIRST_COOKIE: Final = 3
 
-_DIRECTORY: Final = stat.S_IFDIR >> 12
+#: The type of an entry that names a directory.
+DIRECTORY_TYPE: Final = stat.S_IFDIR >> 12
 _REGULAR: Final = stat.S_IFREG >> 12
 _SYMLINK: Final = stat.S_IFLNK >> 12
 
@@ -93,7 +94,7 @@ class Inode(NamedTuple):
 
     @property
     def is_dir(self) -> bool:
-        return self.mode >> 12 == _DIRECTORY
+        return self.mode >> 12 == DIRECTORY_TYPE
 
     @property
     def is_reg(self) -> bool:

@@ -113,7 +113,9 @@ async def test_empty_files_cannot_take_the_inodes_of_another(street: Street, mon
     assert limit - reads.statfs(street.site.server.store, volume).usage.inodes >= headroom.WINDOW_CHANGES * CHANGE_INODES
 
 
-@pytest.mark.parametrize("way", ["unreserved user", pytest.param("unreserved group", marks=pytest.mark.soak), "beyond the window", "late"])
+@pytest.mark.parametrize(
+    "way", ["unreserved user", pytest.param("unreserved group", marks=pytest.mark.soak), "beyond the window", "late"]
+)
 async def test_a_batch_cannot_give_files_to_an_owner_whose_headroom_another_has(street: Street, way: str) -> None:
     eve, bob = street.hostile, street.bob
     kind, owner = (ops.QUOTA_GROUP, "gid") if way == "unreserved group" else (ops.QUOTA_USER, "uid")

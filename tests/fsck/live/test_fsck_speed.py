@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from bench import filled_volume
 from keelfs.core import invariants
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
-from tests.cluster import Cluster, connect
-from tests.fsck import large_state
+from tests.cluster import VOLUME, Cluster, connect
 from tests.integration.test_many_inodes import make_files
 from tests.waiting import let_pass_async
 
@@ -64,8 +64,10 @@ def test_a_million_inodes(home: Path) -> None:
 @pytest.mark.soak
 def test_the_rules_over_a_million_files(home: Path) -> None:
     """Without a server: what the checking itself costs."""
-    large_state.write(home / "state", COUNT)
-    store = LayeredStore.open(home / "state", create=False)
+    with Cluster(home) as cluster:
+        cluster.start()
+    filled_volume.fill(cluster.data(), VOLUME, COUNT // 10_000, 10_000)
+    store = LayeredStore.open(cluster.data() / "state", create=False)
     started = time.process_time()
     assert invariants.check(store) == []
     print(f"{COUNT} files checked with {time.process_time() - started:.1f} s of CPU")
