@@ -69,7 +69,7 @@ class _Tree:
         self._names = [b"f%07d" % number for number in range(files_each)]
 
     def merged(self, old: dict[bytes, bytes]) -> Iterator[Iterable[Pair]]:
-        """The whole state in the order of its keys. The files have higher numbers than all else, so each kind ends with them."""
+        """The whole state in the order of its keys. The files have the highest numbers, so each kind ends with them."""
         few = old | dict(self._of_directories()) | dict(self._totals())
         many: dict[bytes, Callable[[int, range, range], Iterable[Pair]]] = {
             keys.DENTRY: self._dentries,

@@ -17,12 +17,13 @@ from pydantic.alias_generators import to_camel
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.snapshots import namespace
 from keelfs.csi.names import RESERVED_PREFIXES
 
 PLACEHOLDER: Final = re.compile(r"\$\{([^}]*)\}")
 #: One name in a path that the controller makes. It cannot begin with a dot, as the controller's own directory does.
 PLAIN_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,254}"
-SNAPSHOTS: Final = ".snapshots"
+SNAPSHOTS: Final = namespace.NAME.decode()
 
 _QUANTITY: Final = r"(\d{1,20}(?:\.\d{1,9})?)(?:([KMGTPE]i|[mkMGTPE])|[eE](-?\d{1,2}))?"
 _UNITS: Final = {"m": Fraction(1, 1000)} | {unit: Fraction(1000**power) for power, unit in enumerate("kMGTPE", 1)}

@@ -194,7 +194,7 @@ def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str,
 
 async def _of_snapshots(txn: ReadTxn, state: LeaderState, volume: int) -> dict[str, float]:
     now_ns = state.writes.now_ns
-    since_ns = min([one.since_ns for one in state.background.overdue.get(volume, {}).values()], default=now_ns)
+    since_ns = min([one.since_ns for one in state.background.schedules.overdue.get(volume, {}).values()], default=now_ns)
     found: dict[str, float] = {
         "kept": (await snapshot_space.kept(txn, volume)).bytes,
         "deleting": sum([1 async for _ in paced(Paged(txn).scan(keys.deleted_snapshots(volume)))]),

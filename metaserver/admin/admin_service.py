@@ -237,7 +237,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def ReadSnapshots(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
-        overdue = self._leader_state().background.overdue
+        overdue = self._leader_state().background.schedules.overdue
         directory, scope = await self._directory_of(request, call)
         failing = overdue.get(directory.volume, {}).get(directory.ino)
         response = snapshot_admin.read(self._txn, scope, request.request).SerializeToString() if request.request else b""

@@ -105,8 +105,7 @@ class GrantAdmin(AdminPortService):
 
     async def _apply(self, op: ops.Op, call: Call) -> ops.Result:
         result = await self._leader_state().writes.call(op, by=call.identity)
-        if result.errno:
-            raise FsError(result.errno, result.detail)
+        result.require_success()
         return result
 
     def _administers(self, grant: Grant) -> bool:

@@ -76,8 +76,7 @@ async def change(
             raise FsError(errno.ENOENT, "the directory has no such snapshot, or it belongs to a backup")
         op = ops.DeleteSnapshot(one.volume, one.number, wire.decode_cred(message.cred))
     result = await leader_state.writes.call(op, by=by)
-    if result.errno:
-        raise FsError(result.errno, result.detail)
+    result.require_success()
     return pb.Response(first=result.first)
 
 

@@ -147,7 +147,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
     if leader_state is not None:
         told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
         for volume in volumes:
-            if overdue := leader_state.background.overdue.get(volume.id):
+            if overdue := leader_state.background.schedules.overdue.get(volume.id):
                 ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
                 told.schedules_overdue.append(
                     f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}"

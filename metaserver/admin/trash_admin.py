@@ -56,8 +56,7 @@ async def remove_tree(
         raise FsError(errno.ESTALE, "the path now leads to another file or directory")
     held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
     result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
-    if result.errno:
-        raise FsError(result.errno, result.detail)
+    result.require_success()
     return admin_pb2.RemoveTreeReply(
         ino=inode.ino,
         files=held.files if held is not None else 1,

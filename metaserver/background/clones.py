@@ -237,8 +237,7 @@ class Clones:
                 raise FsError(errno.ECANCELED, "the session has ended")
             result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch))
             source.top()
-            if result.errno:
-                raise FsError(result.errno, result.detail)
+            result.require_success()
             used, names = result.count, sum([1 for piece in batch if piece.name or piece.inode is not None])
             clone.progress = clone.progress._replace(done=clone.progress.done + names)
 

@@ -7,7 +7,6 @@ operation. So many of them spread over minutes.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -49,21 +48,14 @@ class Overdue(NamedTuple):
 
 
 class Schedules:
-    """`wall_ns`: the time of day. Each round updates `overdue`, which is by volume, and then by directory."""
+    """`wall_ns`: the time of day. Each round replaces `overdue`, which is by volume, and then by directory."""
 
-    def __init__(
-        self,
-        txn: ReadTxn,
-        writes: Writes,
-        leases: LeaseTable,
-        wall_ns: Callable[[], int],
-        overdue: dict[int, dict[int, Overdue]],
-    ) -> None:
+    def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int]) -> None:
         self._txn = txn
         self._writes = writes
         self._leases = leases
         self._wall_ns = wall_ns
-        self._overdue = overdue
+        self.overdue: dict[int, dict[int, Overdue]] = {}
 
     async def run(self) -> None:
         """Carry out the schedules until cancelled."""
@@ -77,7 +69,7 @@ class Schedules:
         while (pair := next(self._txn.scan(keys.SCHEDULE, key), None)) is not None:
             key = pair[0]
             volume, ino = keys.short_at(key, 1), Ino(keys.number_at(key, 5))
-            last, now_ns = self._overdue.get(volume, {}).get(ino), self._writes.now_ns
+            last, now_ns = self.overdue.get(volume, {}).get(ino), self._writes.now_ns
             try:
                 if last is not None and now_ns < last.retry_ns:
                     overdue.setdefault(volume, {})[ino] = last
@@ -87,8 +79,7 @@ class Schedules:
                 overdue.setdefault(volume, {})[ino] = Overdue(last.since_ns if last else now_ns, now_ns + RETRY_NS, str(error))
                 failed.setdefault(volume, ino)
             await asyncio.sleep(PAUSE_S)
-        self._overdue.clear()
-        self._overdue.update(overdue)
+        self.overdue = overdue
         for volume, ino in failed.items():
             count, why = len(overdue[volume]), overdue[volume][ino].why
             _log.warning("snapshot schedules failed; retrying later", volume=volume, count=count, ino=ino, reason=why)
@@ -167,5 +158,4 @@ class Schedules:
 
     async def _call(self, op: ops.Op) -> None:
         result = await self._writes.call(op)
-        if result.errno:
-            raise FsError(result.errno, result.detail or os.strerror(result.errno))
+        result.require_success()

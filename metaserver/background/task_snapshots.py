@@ -44,8 +44,7 @@ class TaskSnapshots:
         self._in_use.add(name)
         try:
             result = await self._writes.call(ops.CreateSnapshot(Ino(directory), name, ops.ROOT, scope=Scope.TASK))
-            if result.errno:
-                raise FsError(result.errno, result.detail)
+            result.require_success()
             if (one := catalog.by_number(self._txn, volume, result.first)) is None:
                 raise FsError(errno.ENOENT, "the volume is being destroyed")
             try:

@@ -16,7 +16,7 @@ from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.limit_survey import LimitSurvey
 from keelfs.metaserver.background.orphans import Orphans
-from keelfs.metaserver.background.schedules import Overdue, Schedules
+from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.data.deleter import Deleter
@@ -45,6 +45,7 @@ class BackgroundWork:
         resources: ServerResources,
         tables: SessionTables,
         writes: Writes,
+        leases: LeaseTable,
         stores: StoreWatch,
         followed_by: Mirrors,
         owns_data: Callable[[], bool],
@@ -53,6 +54,7 @@ class BackgroundWork:
         self._resources = resources
         self._sessions = tables.sessions
         self._writes = writes
+        self._leases = leases
         self._stores = stores
         self._owns_data = owns_data
         self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
@@ -67,23 +69,23 @@ class BackgroundWork:
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
         self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
-        self.overdue: Final[dict[int, dict[int, Overdue]]] = {}  # schedules of snapshots, by volume and directory
+        self.schedules: Final = Schedules(store, writes, leases, resources.time.wall_ns)
 
     def start(self, tasks: LeaderTasks) -> None:
         """Start the tasks that only read the state."""
         tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
         tasks.start("limit survey", self.limit_survey.run)
 
-    def start_writers(self, tasks: LeaderTasks, leases: LeaseTable, objects: ObjectRequests) -> None:
+    def start_writers(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         """Start the tasks that change the state. A mirror leaves these to its source."""
         store, writes = self._resources.store, self._writes
         if (buckets := self._resources.config.buckets) is not None and self._owns_data():
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
         tasks.start("reaper", self.orphans.run)
         tasks.start("sweeper", self.sweeper.run)
-        tasks.start("recharger", partial(recharger.run, store, writes, leases))
+        tasks.start("recharger", partial(recharger.run, store, writes, self._leases))
         tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
-        tasks.start("snapshot schedules", Schedules(store, writes, leases, self._resources.time.wall_ns, self.overdue).run)
+        tasks.start("snapshot schedules", self.schedules.run)
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)

@@ -83,7 +83,7 @@ class LeaderState:
         self.leasing: Final = Leasing(resources, self.leases, self.tables, self.writes, self.stores, self.owns_data)
         self.mirroring: Final = Mirroring(resources, source, self.writes, self.sessions)
         self.background: Final = BackgroundWork(
-            resources, self.tables, self.writes, self.stores, self.mirroring.followed_by, self.owns_data
+            resources, self.tables, self.writes, self.leases, self.stores, self.mirroring.followed_by, self.owns_data
         )
         self.activity: Final = LeaderActivity(resources)
         self.pages: Final = listing_pages.ListingPages(self.tables.shown)
@@ -196,7 +196,7 @@ class LeaderState:
             self.sessions.load(sessions)
             self.leases.load([one for one in sessions if not one.dormant])
             self.stores.load()
-            self.background.start_writers(tasks, self.leases, self._objects)
+            self.background.start_writers(tasks, self._objects)
         self.mirroring.start(tasks)
         self.background.start(tasks)
         self.tables.start(tasks)

@@ -26,7 +26,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import bytes_of
-from keelfs.core.model import NAME_MAX, Inode, Volume
+from keelfs.core.model import DIRECTORY_TYPE, NAME_MAX, Inode, Volume
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.tree import directory, inode_creation
@@ -35,7 +35,6 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.conflicts import Conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, adjust, any_owner, owner_scope
-from keelfs.metaserver.lease.records import DIRECTORY
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
@@ -181,7 +180,7 @@ class Admission:
         with contextlib.suppress(CorruptState):  # the request itself meets the damage
             for source, name, target in moves[: 2 if rename.flags & RENAME_EXCHANGE else 1]:
                 entry = directory.find(self._txn, source, name[: NAME_MAX + 1])
-                subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY else {}
+                subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY_TYPE else {}
                 found += self._losing(subtrees, source, target) if subtrees else ()
         return found
 
@@ -244,7 +243,7 @@ class Admission:
         scope = scopes[0] if len(scopes) == 1 else tuple(dict.fromkeys(scopes[0] + scopes[1]))
         if not scope:
             return _FREE
-        moves_directory = kind == "rename" and any(one.type == DIRECTORY for one in footprint.entries(txn, kind, message))
+        moves_directory = kind == "rename" and any(one.type == DIRECTORY_TYPE for one in footprint.entries(txn, kind, message))
         cost_bytes = BYTES_MAX if kind == "clone" else footprint.cost_bytes(txn, kind, message)
         return _Charge(scope, cost_bytes, moves_directory and scopes[0] != scopes[-1], footprint.count(kind, message))
 

@@ -9,7 +9,6 @@ A partial lease begins with the directory alone. The mount then loads the entrie
 from __future__ import annotations
 
 import errno
-import stat
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
@@ -17,7 +16,7 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.context import load_known
 from keelfs.core.errors import FsError
-from keelfs.core.model import CHUNK_BYTES, NAME_MAX, Inode
+from keelfs.core.model import CHUNK_BYTES, DIRECTORY_TYPE, NAME_MAX, Inode
 from keelfs.core.tree.directory import find
 from keelfs.core.txn import ReadTxn
 
@@ -30,7 +29,6 @@ LOAD_BYTES_MAX: Final = 256 << 10
 NAMES_MAX: Final = 512
 #: A larger file has too many chunks, and gains nothing from a lease.
 _FILE_BYTES_MAX: Final = 16 * CHUNK_BYTES
-DIRECTORY: Final = stat.S_IFDIR >> 12
 
 
 def collect(
@@ -43,7 +41,7 @@ def collect(
     if len(listing) > entries_max:
         raise FsError(errno.EAGAIN, f"the directory has more than {entries_max} entries")
     named = [codec.decode_listing(value) for _, value in listing]
-    loaded = [load_known(txn, ino) for ino, kind, _ in named if kind != DIRECTORY]
+    loaded = [load_known(txn, ino) for ino, kind, _ in named if kind != DIRECTORY_TYPE]
     files = [one for one in loaded if _is_leasable(one) and is_free(one)]
     records, size = dict(listing), sum([len(value) for _, value in listing])
     for inode in (directory, *files):
@@ -66,7 +64,7 @@ def load(
         return records, files
     for key, value in islice(txn.scan(keys.listings(ino), keys.listing(ino, entry.cookie - 1)), 1 + following):
         number, kind, _ = codec.decode_listing(value)
-        file = None if kind == DIRECTORY else load_known(txn, number)
+        file = None if kind == DIRECTORY_TYPE else load_known(txn, number)
         found = [(key, value)]
         if file is not None and _is_leasable(file) and is_free(file):
             files.append(file)

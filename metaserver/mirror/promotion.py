@@ -76,8 +76,7 @@ async def fence(resources: ServerResources, owner: Any) -> Result:
     now_ns = resources.time.steady_ns()
     payload = log_format.encode_payload(now_ns, [(items[0], None, None)])
     result: Result = (await resources.replicator.propose(payload, Proposal(now_ns, items)))[0]
-    if result.errno:
-        raise FsError(result.errno, result.detail)
+    result.require_success()
     if result.count:
         _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.source)
     return result

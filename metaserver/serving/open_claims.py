@@ -18,13 +18,12 @@ from keelfs.core.entry import Create, Op
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.inode.permission import EXEC
-from keelfs.core.model import Inode
+from keelfs.core.model import DIRECTORY_TYPE, Inode
 from keelfs.core.space import budgets
 from keelfs.core.tree import directory, inode_creation, orphan_mark, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease.records import DIRECTORY
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.turns import Share
 
@@ -125,7 +124,7 @@ class _Claims:
         after = b""
         while page := list(islice(self._txn.scan(keys.listings(place), after), _STEP)):
             for ino, kind, label in [codec.decode_listing(value) for _, value in page]:
-                if kind == DIRECTORY or ino in self._claimed:
+                if kind == DIRECTORY_TYPE or ino in self._claimed:
                     with contextlib.suppress(ValueError):  # the name is damaged
                         self._origins[ino] = trash.origin_of(label, None)[0]
             after = page[-1][0]

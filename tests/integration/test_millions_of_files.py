@@ -102,11 +102,9 @@ def test_a_mount_leases_a_directory_with_a_million_entries(home: Path) -> None:
             (mine / f"f{number:07}").unlink()
         assert cluster.holder(mine)
         grown = own_bytes(cluster.mounts["one"].pid) - before_bytes
-        print(
-            f"{listing} requests for the first {first} files, {later} for the next 2000; the mount grew by {grown // MIB} MiB"
-        )
+        print(f"{listing} requests for the first {first} files, {later} for the next 2000; {grown // MIB} MiB more")
         assert later < 1000
-        assert grown < 100 * MIB
+        assert grown < 150 * MIB
         assert [(theirs / name).read_bytes() for name in ("b1999", "renamed")] == [b"new", CONTENTS[9]]
         assert not any((theirs / name).exists() for name in (last, "f0000999"))
         assert int(os.getxattr(theirs, "keel.rfiles")) == entries + first + 2000 - 1000

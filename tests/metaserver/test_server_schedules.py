@@ -37,9 +37,8 @@ class Scene:
         self.store, self.leader, self.volume = harness.server.store, harness.server.leader_state, peer.attached.volume_id
         self.now_ns = self.leader.writes.now_ns
         self.call = self.leader.writes.call
-        self.task = schedules.Schedules(
-            self.store, self, self.leader.leases, lambda: self.now_ns, self.leader.background.overdue
-        )  # type: ignore[arg-type]
+        self.task = schedules.Schedules(self.store, self, self.leader.leases, lambda: self.now_ns)  # type: ignore[arg-type]
+        self.leader.background.schedules = self.task  # type: ignore[misc]  # for the status and the metrics
 
     async def keep(self, hourly: int, ino: int = 0) -> int:
         return (await self.peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino or self.ino, hourly=hourly))).errno
@@ -126,7 +125,7 @@ async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scen
     assert (found.values("keelfs_snapshot_schedule_overdue_seconds"), found.values("keelfs_snapshots")) == ([3 * 3600], [2])
     await scene.rename(b".snapshots", b"other")
     await scene.later()
-    assert not scene.leader.background.overdue
+    assert not scene.leader.background.schedules.overdue
     assert catalog.of_directory(scene.store, scene.volume, scene.peer.root)
 
 

@@ -10,6 +10,7 @@ import typer
 from keelfs.admin_client import asked
 from keelfs.base.console import emit_json, emit_table, say, size_text
 from keelfs.config.target import place_of
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import admin_pb2
 
 TYPES: Final = {
@@ -21,7 +22,6 @@ TYPES: Final = {
     10: "symbolic link",
     12: "socket",
 }
-_DIRECTORY: Final = 4
 
 
 def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
             "files": node.files,
             "dirs": node.dirs,
         }
-        if node.type == _DIRECTORY:
+        if node.type == DIRECTORY_TYPE:
             one["entries"] = []
         if at:
             made[node.parent]["entries"].append(one)
@@ -55,7 +55,7 @@ def _rows(reply: admin_pb2.SummaryReply, target: str) -> list[tuple[object, ...]
     while line:
         at, level = line.pop()
         node = reply.nodes[at]
-        name = os.fsdecode(node.name) + ("/" if node.type == _DIRECTORY else "") if node.type else "(all others)"
+        name = os.fsdecode(node.name) + ("/" if node.type == DIRECTORY_TYPE else "") if node.type else "(all others)"
         rows.append(("  " * level + (name if at else target), size_text(node.bytes), node.files, node.dirs))
         line += [(child, level + 1) for child in reversed(below.get(at, ()))]
     return rows

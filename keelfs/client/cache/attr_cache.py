@@ -20,12 +20,12 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.client.attr import Attr, type_of, with_later_atime
 from keelfs.client.cache.staleness import Overtakes
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_live
 
 LIMIT: Final = 160_000
 KEPT_MAX: Final = 1_000_000
 _FORMER_MAX: Final = 20_000
-_DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 class AttrCache:
@@ -86,7 +86,7 @@ class AttrCache:
         self.kept.pop(last.ino, None)
 
     def _retire(self, attr: Attr | None) -> None:
-        if attr is not None and type_of(attr) == _DIRECTORY:
+        if attr is not None and type_of(attr) == DIRECTORY_TYPE:
             self.former.put(attr.ino, attr)
 
     def inodes(self) -> list[int]:

@@ -19,6 +19,7 @@ from typing import Final
 from keelfs.client.cache.attr_cache import KEPT_MAX
 from keelfs.client.cache.directory import Directory
 from keelfs.client.operations import DirItem
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots import namespace
 
 Place = tuple[int, int, bytes, bool]  # inode, parent, name, whether it is a directory
@@ -29,11 +30,10 @@ _DIRECTORY_WEIGHT: Final = 8
 _KEPT_WEIGHT_MAX: Final = KEPT_MAX * 5 // 4  # some are of files that the kernel has forgotten since
 _CHECK_EVERY: Final = 8192
 _FORMER_MAX: Final = 10_000
-_DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 def _place(parent: int, item: DirItem) -> Place:
-    return item.ino, parent, item.name, item.type == _DIRECTORY
+    return item.ino, parent, item.name, item.type == DIRECTORY_TYPE
 
 
 class DirCache:
@@ -151,7 +151,7 @@ class DirCache:
     def clear(self, open_files: Container[int] = ()) -> None:
         """`places` keeps the names of directories and open files: programs go on using them without a lookup."""
         for found in self._dirs.values():
-            used = [item for item in found.names.values() if item.type == _DIRECTORY or item.ino in open_files]
+            used = [item for item in found.names.values() if item.type == DIRECTORY_TYPE or item.ino in open_files]
             self._in_use.extend([_place(found.ino, item) for item in used])
             found.forget()
         for windows in self._windows.values():

@@ -15,6 +15,7 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.client.attr import Attr
 from keelfs.client.cache.directory import END
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
 
 #: So many first reads pay for nothing.
@@ -27,7 +28,6 @@ _FILE_BYTES: Final = 450  # besides its chunk. So the files are fewer than the a
 _DIRECTORY_FILES: Final = 16  # a request costs as much as this many entries
 _DIRECTORIES_MAX: Final = 20_000
 _BELOW_MAX: Final = 16
-_DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 @dataclass(slots=True)
@@ -79,7 +79,7 @@ class Lookahead:
                     files[ino] = entry.attr, chunk
                     self._bytes += len(chunk) + _FILE_BYTES
             # One without attributes is leased to another mount, and a listing would recall that lease.
-            elif entry.type == _DIRECTORY and entry.attr and len(progress.below) < _BELOW_MAX:
+            elif entry.type == DIRECTORY_TYPE and entry.attr and len(progress.below) < _BELOW_MAX:
                 progress.below.append(entry.ino)
 
     def peek(self, attr: Attr) -> bytes | None:

@@ -34,6 +34,7 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle, KernelListing
 from keelfs.client.operations import Caller, DirItem, Opened
 from keelfs.client.session.slice_service import first_map
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
 
@@ -48,7 +49,6 @@ _LACKING_MAX: Final = 8
 _WALK_PAGES_MAX: Final = 256
 _WALKS_MAX: Final = 4  # directories that are read ahead at a time
 _IN_KERNEL_MAX: Final = 20_000
-_DIRECTORY: Final = 4  # S_IFDIR >> 12
 
 
 def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES, *, first_chunks: bool = False) -> pb.Request:
@@ -213,7 +213,7 @@ class Listings:
     def _dots(self, ino: int, cookie: int) -> list[DirItem]:
         attr = self._attrs.get(ino)
         above = parent_of(attr) if attr is not None and ino != self._cache.root else 0
-        dots = [DirItem(b".", ino, _DIRECTORY, 1, None), DirItem(b"..", above or ino, _DIRECTORY, 2, None)]
+        dots = [DirItem(b".", ino, DIRECTORY_TYPE, 1, None), DirItem(b"..", above or ino, DIRECTORY_TYPE, 2, None)]
         return dots[cookie:]
 
     def _serve(self, handle: DirHandle, directory: Directory, cookie: int, plus: bool) -> tuple[Sequence[DirItem], bool]:

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import errno
 import secrets
-import stat
 from collections.abc import Awaitable
 from functools import lru_cache
 from typing import Final
@@ -21,6 +20,7 @@ from keelfs.client.cache.directory import Directory
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import Caller, DirItem
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
 
 NAME_MAX: Final = 255
@@ -31,7 +31,6 @@ RENAME_WHITEOUT: Final = 4
 STAGED: Final = b".keelfs-upload-"
 #: Names that exist although no listing contains them: always ask the metadata service.
 _UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
-_DIRECTORY: Final = stat.S_IFDIR >> 12
 
 
 @lru_cache(1024)
@@ -233,7 +232,7 @@ class Namespace:
         if response.parent2_attr:
             learn(response.parent2_attr, tick)
         moved = learn(response.attr, tick)
-        if response.parent2_attr and (type_of(moved) == _DIRECTORY or flags & RENAME_EXCHANGE):
+        if response.parent2_attr and (type_of(moved) == DIRECTORY_TYPE or flags & RENAME_EXCHANGE):
             self._cache.reservation.moved()
         if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
             self._dirs.doubt(parent, name)

@@ -17,7 +17,7 @@ from keelfs.core import codec, keys
 from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
-from keelfs.core.model import DIRECTORY_SIZE, FIRST_COOKIE, Ino, Inode
+from keelfs.core.model import DIRECTORY_SIZE, DIRECTORY_TYPE, FIRST_COOKIE, Ino, Inode
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.catalog import SLOTS, Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
@@ -28,7 +28,6 @@ NAME: Final = b".snapshots"
 INO_BITS: Final = 48
 #: The slot of the directories `.snapshots`. The rest of such a number is the directory that has the snapshots.
 _LIST: Final = SLOTS.stop
-_DIRECTORY: Final = stat.S_IFDIR >> 12
 _LIVE: Final = bytes(2)
 _REMEMBERED_MAX: Final = 8192
 
@@ -197,7 +196,7 @@ class WithSnapshots:
 
     def _entry_of_list(self, key: bytes) -> bytes | None:
         directory = self._live(keys.number_at(key)) if key[:1] == keys.DENTRY else None
-        return codec.encode_dentry(list_of(keys.number_at(key)), _DIRECTORY, 0) if has_list(self._txn, directory) else None
+        return codec.encode_dentry(list_of(keys.number_at(key)), DIRECTORY_TYPE, 0) if has_list(self._txn, directory) else None
 
     def _in_list(self, ino: int, key: bytes) -> bytes | None:
         directory = self._live(ino)
@@ -208,13 +207,13 @@ class WithSnapshots:
         if key[:1] == keys.TREE:
             return codec.encode_usage(0, 0, 0, 0, 0)
         one = catalog.by_name(self._txn, directory.volume, ino, key[9:]) if key[:1] == keys.DENTRY else None
-        return None if one is None or one.scope is Scope.TASK else codec.encode_dentry(root_of(one), _DIRECTORY, one.number)
+        return None if one is None or one.scope is Scope.TASK else codec.encode_dentry(root_of(one), DIRECTORY_TYPE, one.number)
 
     def _listing(self, ino: int) -> list[tuple[bytes, bytes]]:
         directory = self._live(ino)
         found = catalog.of_directory(self._txn, directory.volume, ino) if directory is not None else []
         return [
-            (keys.listing(list_of(ino), one.number), codec.encode_listing(root_of(one), _DIRECTORY, one.name))
+            (keys.listing(list_of(ino), one.number), codec.encode_listing(root_of(one), DIRECTORY_TYPE, one.name))
             for one in found
             if one.scope is not Scope.TASK
         ]
