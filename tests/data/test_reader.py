@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import os
 import struct
+import weakref
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -79,6 +81,30 @@ async def test_a_library_is_fetched_whole_at_its_first_read(world: World, head: 
     assert await _read(world.file(), 0, 4) == head
     await world.paths[-1].transfers.source.background.wait()
     assert len(world.store.gets) == blocks
+
+
+async def test_a_closed_file_is_freed_without_the_collector(world: World) -> None:
+    """Closed files once took half of the memory of a mount that read a data set."""
+    await world.fill(b"sample" * 1000)
+    gc.disable()
+    try:
+        file = world.file()
+        reading, alive = file.read(0, 6), weakref.ref(file)
+        assert b"".join(await reading) == b"sample"  # type: ignore[misc]
+        assert file.close() is None
+        del file, reading
+        await until(lambda: alive() is None, "the file to be freed")
+    finally:
+        gc.enable()
+
+
+async def test_a_read_outlives_the_close_of_its_file(world: World) -> None:
+    await world.fill()
+    file = world.file()
+    reading = file.read(BLOCK, 8)
+    file.close()
+    del file
+    assert b"".join(await reading) == CONTENT[BLOCK : BLOCK + 8]  # type: ignore[misc]
 
 
 async def test_a_small_random_read_fetches_little(world: World) -> None:

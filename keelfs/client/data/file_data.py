@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import errno
 import os
+import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from keelfs.base.buffers import Buffer
@@ -70,7 +71,8 @@ class StoredFile:
         self._hooks = hooks
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
-        self._maps = ChunkMaps(self.ino, fields.data_version, service, self._newer)
+        # Weak, for the reason in `close`. Whoever loads maps holds the file.
+        self._maps = ChunkMaps(self.ino, fields.data_version, service, partial(StoredFile._newer, weakref.proxy(self)))
         self._log = None if hooks.log is None else hooks.log(self.ino)
         self._small = None if fields.size else SmallWrites(service.write_back_bytes(self.ino))
         self._service = service
@@ -288,11 +290,15 @@ class StoredFile:
         self._writer.forsake()
 
     def close(self) -> Awaitable[None] | None:
+        """Leaves no reference cycle in a file that was only read: a mount collects cycles rarely, and each keeps 3 kB."""
         self._hooks.closed(self)
         if self._reader is not None:
             self._reader.close()
+            self._reader = None
         if self.dirty:
             return self._writer.abandon()
+        if self._small is None and not self._writer.written_ns:
+            del self._writer
         if self._log is not None:
             self._log.stored(self._log.mark)
         return None
