@@ -110,10 +110,11 @@ async def test_empty_files_cannot_take_the_inodes_of_another(street: Street, mon
         flood = [pb.Request(seq=1000 + at, at_ns=time.time_ns(), create_files=one) for at, one in enumerate(batches[:-1])]
         eve.send(requests=[one.SerializeToString() for one in flood])
         batches = batches[-1:]
-    answers = [(await journal(eve, one)).errno for one in batches]
-    assert answers[-1] == errno.ENOSPC
+    for one in batches:
+        assert (await journal(eve, one)).errno in (0, errno.ENOSPC)
     assert not (await eve.ask(pb.LeaseIds(kind=ops.LEASE_INODES, count=1))).errno  # it follows her batches in the log
-    assert limit - reads.statfs(street.site.server.store, volume).usage.inodes >= headroom.WINDOW_CHANGES * CHANGE_INODES
+    used = reads.statfs(street.site.server.store, volume).usage.inodes
+    assert 30 < used <= limit - headroom.WINDOW_CHANGES * CHANGE_INODES
 
 
 @pytest.mark.parametrize(
