@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from keelfs.core.entry import Result
+from keelfs.core.errors import FsError
+
 
 class MetaserverError(Exception):
     """Base class of the server's exceptions."""
@@ -17,3 +20,9 @@ class AdminError(MetaserverError):
         self.errno = errno
         self.reason = reason
         self.trailers = trailers
+
+
+def require_success(result: Result) -> None:
+    """Raise FsError if the operation was refused."""
+    if result.errno:
+        raise FsError(result.errno, result.detail)

@@ -12,7 +12,6 @@ import json
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar, dataclass_transform
 
-from keelfs.core.errors import FsError
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
 from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, Inode, KeyChange, Limits
 
@@ -799,8 +798,3 @@ class Result(NamedTuple):
     again: bool = False
     files: tuple[Inode, ...] = ()
     parents: tuple[Inode, ...] = ()
-
-    def require_success(self) -> None:
-        """Raise FsError if the operation was refused."""
-        if self.errno:
-            raise FsError(self.errno, self.detail)

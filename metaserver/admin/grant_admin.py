@@ -18,7 +18,7 @@ from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.admin import status
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
@@ -105,7 +105,7 @@ class GrantAdmin(AdminPortService):
 
     async def _apply(self, op: ops.Op, call: Call) -> ops.Result:
         result = await self._leader_state().writes.call(op, by=call.identity)
-        result.require_success()
+        require_success(result)
         return result
 
     def _administers(self, grant: Grant) -> bool:

@@ -25,6 +25,7 @@ from keelfs.metaserver import child_process
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import snapshot_changes, snapshot_list
@@ -76,7 +77,7 @@ async def change(
             raise FsError(errno.ENOENT, "the directory has no such snapshot, or it belongs to a backup")
         op = ops.DeleteSnapshot(one.volume, one.number, wire.decode_cred(message.cred))
     result = await leader_state.writes.call(op, by=by)
-    result.require_success()
+    require_success(result)
     return pb.Response(first=result.first)
 
 

@@ -22,7 +22,7 @@ from keelfs.core.space import quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
@@ -56,7 +56,7 @@ async def remove_tree(
         raise FsError(errno.ESTALE, "the path now leads to another file or directory")
     held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
     result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
-    result.require_success()
+    require_success(result)
     return admin_pb2.RemoveTreeReply(
         ino=inode.ino,
         files=held.files if held is not None else 1,

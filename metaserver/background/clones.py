@@ -38,6 +38,7 @@ from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import clone_admission, clone_walk
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
+from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.raft.answers import settle
@@ -237,7 +238,7 @@ class Clones:
                 raise FsError(errno.ECANCELED, "the session has ended")
             result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch))
             source.top()
-            result.require_success()
+            require_success(result)
             used, names = result.count, sum([1 for piece in batch if piece.name or piece.inode is not None])
             clone.progress = clone.progress._replace(done=clone.progress.done + names)
 

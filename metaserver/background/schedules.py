@@ -26,6 +26,7 @@ from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.schedule_rule import has_expired, plan
+from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
@@ -157,5 +158,4 @@ class Schedules:
         return b"".join([path async for path in paced(inode_paths.search(self._txn, ino, 1)) if path])
 
     async def _call(self, op: ops.Op) -> None:
-        result = await self._writes.call(op)
-        result.require_success()
+        require_success(await self._writes.call(op))

@@ -22,6 +22,7 @@ from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
 
@@ -44,7 +45,7 @@ class TaskSnapshots:
         self._in_use.add(name)
         try:
             result = await self._writes.call(ops.CreateSnapshot(Ino(directory), name, ops.ROOT, scope=Scope.TASK))
-            result.require_success()
+            require_success(result)
             if (one := catalog.by_number(self._txn, volume, result.first)) is None:
                 raise FsError(errno.ENOENT, "the volume is being destroyed")
             try:

@@ -21,6 +21,7 @@ from keelfs.core.cluster import claims, succession
 from keelfs.core.cluster.succession import Handover
 from keelfs.core.entry import Result
 from keelfs.core.errors import FsError
+from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.mirror.node_grants import may_be_promoted
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import log_format
@@ -76,7 +77,7 @@ async def fence(resources: ServerResources, owner: Any) -> Result:
     now_ns = resources.time.steady_ns()
     payload = log_format.encode_payload(now_ns, [(items[0], None, None)])
     result: Result = (await resources.replicator.propose(payload, Proposal(now_ns, items)))[0]
-    result.require_success()
+    require_success(result)
     if result.count:
         _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.source)
     return result
