@@ -132,6 +132,7 @@ nav:
           - internals/raft.md
           - internals/takeover.md
           - internals/snapshots.md
+          - internals/proxies.md
           - internals/invariants.md
           - internals/decisions/README.md
           - PLAN.md

@@ -36,6 +36,7 @@ class ServerResources:
     is_shared: Callable[[int], bool] = lambda index: True  # whether a majority is known to have the same state at this index
     on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
     addresses: Callable[[], Sequence[str]] = lambda: ()  # the client addresses of all nodes
+    proxied_leader: Callable[[], str] = lambda: ""  # the leader's client address, if the other nodes may serve as proxies
     members: Callable[[], Sequence[Member]] = lambda: ()  # all nodes; a single one is described as in a cluster
     cluster_id: Callable[[], str] = lambda: ""
     last_record: Callable[[], int] = lambda: 0  # the index of the changelog's newest record

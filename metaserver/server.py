@@ -6,8 +6,8 @@ serve. Health checks are answered as soon as the ports are bound, and report SER
 Shutdown: hand over leadership, refuse new work, answer accepted operations, end the streams, stop the log, write a last
 checkpoint, close.
 
-A single node leads from startup to shutdown. A node of a cluster serves clients while it leads (leader/leadership.py), and
-administration always.
+A single node leads from startup to shutdown. A node of a cluster serves clients while it leads, or as a proxy
+(leader/leadership.py), and administration always.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class Server:
         mirror = MirrorService(resources, self._leadership)
         gate = Gate(resources, self._leadership)
         self.ports: Final = Ports(
-            config, self._leadership.current, gate, self.admin, activity, self._feed, mirror, self._health.answers, self._fatal
+            config, self._leadership, gate, self.admin, activity, self._feed, mirror, self._health.answers, self._fatal
         )
 
     @property
@@ -228,6 +228,7 @@ class Server:
             is_shared=lambda index: self._cluster is None or self._cluster.shared_index() >= index,
             on_damage=self._on_damage,
             addresses=self._addresses,
+            proxied_leader=self._proxied_leader,
             members=self._members,
             cluster_id=lambda: self.cluster_id,
             last_record=lambda: self._changelog.last.index if self._changelog is not None else 0,
@@ -342,6 +343,10 @@ class Server:
     def _addresses(self) -> list[str]:
         """The client addresses of the cluster's nodes. Empty on a single node, whose address clients already know."""
         return [member.client for member in self._cluster.membership.members] if self._cluster is not None else []
+
+    def _proxied_leader(self) -> str:
+        leader = self._leadership.leader
+        return leader.client if leader is not None and self._leadership.may_proxy() else ""
 
     def _node_names(self) -> list[str]:
         """The names in the certificates of this cluster's nodes."""

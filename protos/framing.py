@@ -49,6 +49,10 @@ class Deframer:
         """Of a frame that has not fully arrived."""
         return len(self._held)
 
+    def rest(self) -> bytes:
+        """What has arrived of the next frame."""
+        return bytes(self._held)
+
     def discard(self) -> None:
         """Free the unfinished frame. The stream cannot be followed any further."""
         self._held.clear()

@@ -73,6 +73,8 @@ class ClientFrame(_message.Message):
     RETURNED_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    LEAVES_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
     detach: _builtins.bool
     """orderly end of the session; nothing follows"""
@@ -84,6 +86,10 @@ class ClientFrame(_message.Message):
     """with `heard`: an invalidated file is open here from a cached open, and its Open follows"""
     report: _builtins.bytes
     """a keelfs.report.v1.MountReport, every few seconds"""
+    leaves: _builtins.bool
+    """the client has dropped its caches, and goes to another node; nothing follows"""
+    link: _builtins.bool
+    """first frame, alone: a node asks for a link instead of a session (link.proto)"""
     @_builtins.property
     def attach(self) -> Global___Attach:
         """first frame of a stream, alone"""
@@ -118,10 +124,12 @@ class ClientFrame(_message.Message):
         returned: _abc.Iterable[_builtins.int] | None = ...,
         opened: _abc.Iterable[_builtins.int] | None = ...,
         report: _builtins.bytes = ...,
+        leaves: _builtins.bool = ...,
+        link: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -150,6 +158,7 @@ class Attach(_message.Message):
     WAKES_FIELD_NUMBER: _builtins.int
     TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
+    ANY_NODE_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
     """path below the volume's root, without leading '/'; empty = the root"""
@@ -182,6 +191,8 @@ class Attach(_message.Message):
     """the client acknowledges nothing before its commit, so an expired session is not kept dormant"""
     diagnostic: _builtins.bool
     """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
+    any_node: _builtins.bool
+    """with `acknowledges`: a node that does not lead may serve this stream. The client obeys End.stays"""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """taking up again: inodes this session holds open"""
@@ -212,10 +223,11 @@ class Attach(_message.Message):
         wakes: _builtins.bool = ...,
         transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
+        any_node: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "reserves_owners", b"reserves_owners", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "protocol", b"protocol", "relayed", b"relayed", "reserves_owners", b"reserves_owners", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -278,6 +290,8 @@ class Attached(_message.Message):
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    PROXIED_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     secret: _builtins.bytes
     root: _builtins.int
@@ -311,6 +325,10 @@ class Attached(_message.Message):
     """the id of the cluster that owns the data; at a mirror its source's"""
     grant_json: _builtins.str
     """what this stream may do (keelfs/core/access/grant.py)"""
+    leader: _builtins.str
+    """the leader's entry in `addresses`, if the other nodes take `any_node`; otherwise empty"""
+    proxied: _builtins.bool
+    """this stream passes through a proxy"""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """where the cluster's nodes serve clients, host:port each, this node's own among them"""
@@ -338,10 +356,12 @@ class Attached(_message.Message):
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
+        leader: _builtins.str = ...,
+        proxied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "leader", b"leader", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -359,6 +379,7 @@ class ServerFrame(_message.Message):
     RENEWED_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
+    HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """relayed streams: of the changelog; what the frame tells is part of the state there"""
     renewed: _builtins.bool
@@ -367,6 +388,8 @@ class ServerFrame(_message.Message):
     """the leader's time of day; 0 = not told"""
     notice: _builtins.int
     """numbers the frames with invalidations, for a client that acknowledges them"""
+    holds_nothing: _builtins.bool
+    """with `renewed`, to a proxy: the session has no exclusive lease, and no late changes"""
     @_builtins.property
     def attached(self) -> Global___Attached:
         """first frame of a stream, alone"""
@@ -390,10 +413,11 @@ class ServerFrame(_message.Message):
         renewed: _builtins.bool = ...,
         now_ns: _builtins.int = ...,
         notice: _builtins.int = ...,
+        holds_nothing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "index", b"index", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "holds_nothing", b"holds_nothing", "index", b"index", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -436,6 +460,7 @@ class End(_message.Message):
     ERRNO_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
+    STAYS_FIELD_NUMBER: _builtins.int
     code: Global___End.Code.ValueType
     reason: _builtins.str
     detail: _builtins.str
@@ -446,6 +471,8 @@ class End(_message.Message):
     """with "not-leader": the address to go to, host:port; empty when it is not known"""
     request: _builtins.int
     """with "stalled": the id of the request that fails with EIO, and must not be sent again"""
+    stays: _builtins.bool
+    """the connection stays open, and the client sends its next `attach` on it, without a preface"""
     def __init__(
         self,
         *,
@@ -455,10 +482,11 @@ class End(_message.Message):
         errno: _builtins.int = ...,
         leader: _builtins.str = ...,
         request: _builtins.int = ...,
+        stays: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "errno", b"errno", "leader", b"leader", "reason", b"reason", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "errno", b"errno", "leader", b"leader", "reason", b"reason", "request", b"request", "stays", b"stays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

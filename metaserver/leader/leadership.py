@@ -1,27 +1,30 @@
-"""Tracks whether this node leads, and owns the current leadership.
+"""Tracks whether this node leads, and owns the current leadership and the node's proxy.
 
 The replicator calls `switch` on the event loop whenever the role changes. Each change is carried out at once, so that changes
 in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py),
 and then serves.
 
 Everything that must not outlive a leadership belongs to its LeaderState object. This alone protects against late callbacks. New
-streams get their handler from `current`.
+streams get their handler from `current`, or from `proxy`. A node becomes a proxy when the first mount asks for that.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from keelfs.base.log import get_logger
-from keelfs.core.cluster import claims, mirror, succession
+from keelfs.core.cluster import claims, formats, mirror, succession
 from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
 from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.proxy_state import ProxyState
+from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.mirror import promotion
 from keelfs.metaserver.mirror.follower import Heard
+from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.replica.applier import Applier
-from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.observers import Handlers, Observers
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import STARTING, STOPPING, Ending
@@ -34,6 +37,7 @@ _log = get_logger(__name__)
 
 _ANSWERED_S: Final = 0.1
 _AGAIN_S: Final = 0.5
+_REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced its state to catch up; resume the session")
 
 
 class Leadership:
@@ -54,10 +58,11 @@ class Leadership:
         self._name = resources.config.name
         self._on_change = on_change
         self._closed: Ending | None = STARTING
-        self._past: list[LeaderState] = []
+        self._past: list[ServingState] = []
         self._asking: asyncio.Task[None] | None = None
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
         self.leader_state: LeaderState | None = None
+        self.proxy_state: ProxyState | None = None
         self.leaderships = 0  # how many have begun: a generation number
 
     # --- queries ---
@@ -77,6 +82,25 @@ class Leadership:
         if self._closed is not None:
             return self._closed
         return self.leader_state.streams if self.leader_state is not None else self.elsewhere()
+
+    def may_proxy(self) -> bool:
+        """Whether nodes that do not lead may serve mounts."""
+        store = self._resources.store
+        if self.cluster is None or self._closed is not None:
+            return False
+        return formats.of_state(store) >= formats.PROXIES and mirror.find(store) is None
+
+    def proxy(self) -> SessionStreams | None:
+        """The handler for streams that any node may serve."""
+        if self.proxy_state is None and self.may_proxy():
+            self.proxy_state = ProxyState(self._resources, lambda: self.leader)
+            self.proxy_state.begin()
+            self._subscribe()
+        return self.proxy_state.streams if self.proxy_state is not None else None
+
+    def downlinks(self) -> Downlinks | None:
+        """What takes the links of proxies now."""
+        return self.leader_state.downlinks if self.leader_state is not None else None
 
     def elsewhere(self) -> Ending:
         """The ending for streams at a node that does not lead."""
@@ -160,6 +184,7 @@ class Leadership:
         """End every stream and accept no new ones: the server is stopping."""
         self._closed = STOPPING
         self._stop_asking()
+        self._end_proxy(STOPPING)
         if self.leader_state is not None:
             self._end(STOPPING, Stopped("the server is stopping"))
 
@@ -175,13 +200,37 @@ class Leadership:
             self._resources.time.continue_from(self._applier.last_wall_ns)
         leader_state = LeaderState(self._resources)
         leader_state.begin()
-        self._applier.observers = leader_state.observers
-        if leader_state.is_mirror:
-            self._applier.observers.add(self)
         self.leader_state = leader_state
+        self._subscribe()
         self.leaderships += 1
         if self.cluster is not None:
             _log.info("this node leads", node=self._name, leader_state=self.leaderships, sessions=len(leader_state.sessions))
+
+    def _subscribe(self) -> None:
+        """Have the leadership and the proxy follow the applied entries."""
+        leading, proxy, store = self.leader_state, self.proxy_state, self._resources.store
+        observers = leading.observers if leading is not None else None
+        store.on_written = leading.pages.written if leading is not None else None
+        if observers is not None and leading is not None and leading.is_mirror:
+            observers.add(self)
+        if proxy is not None:
+            observers = observers or Observers()
+            for observer in proxy.observers:
+                observers.add(observer)
+            observers.on_replaced = lambda: self._end_proxy(_REPLACED)
+            store.on_written = self._on_written
+        self._applier.observers = observers
+
+    def _on_written(self, trace: Sequence[bytes]) -> None:
+        for state in filter(None, (self.leader_state, self.proxy_state)):
+            state.pages.written(trace)
+
+    def _end_proxy(self, ending: Ending) -> None:
+        proxy, self.proxy_state = self.proxy_state, None
+        if proxy is not None:
+            self._subscribe()
+            proxy.end(ending, Stopped(ending.detail))
+            self._past.append(proxy)
 
     @property
     def handlers(self) -> Handlers:
@@ -198,7 +247,7 @@ class Leadership:
     def _end(self, ending: Ending, error: NotLeader | Stopped) -> None:
         leader_state, self.leader_state = self.leader_state, None
         assert leader_state is not None
-        self._applier.observers = None
+        self._subscribe()
         streams = len(leader_state.streams)
         leader_state.end(ending, error)
         self._past = [one for one in self._past if not one.is_stopped] + [leader_state]

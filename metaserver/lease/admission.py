@@ -121,6 +121,9 @@ class Admission:
             return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
 
+    def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
+        return self._table.hidden_among(stream.session, inodes)
+
     async def reach(self, volume: Volume, path: bytes) -> None:
         """Return when no lease is in the way of a path from the volume's root."""
         while wanted := self._table.grace(volume.id) or self._on_path(0, volume.root, path):

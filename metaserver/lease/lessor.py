@@ -101,7 +101,7 @@ class Lessor:
             stream.wake()
 
         stream.in_flight += 1
-        self.interest.evict(stream, directory, files, answer)
+        self.interest.evict(stream.session, directory, files, answer)
 
     def _reserve(self, stream: Stream, owners: Sequence[int]) -> None:
         """Let a leaseholder charge these users and groups. Raises FsError."""

@@ -203,6 +203,10 @@ class LeaseTable:
         """Whether the session may send changes that it made under leases which it has lost since."""
         return session in self._late
 
+    def may_hold(self, session: int) -> bool:
+        """Whether the session has leases, or changes that it made under earlier ones."""
+        return session in self._held or session in self._late
+
     def may_go_on(self, session: int) -> bool:
         """Whether the session has leases under which it may make further changes."""
         return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls

@@ -29,6 +29,7 @@ from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.settings import with_encoding_of
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protocol.wire import Received
 from keelfs.protos import meta_pb2
@@ -65,7 +66,7 @@ class SourceAway(ReplicationError):
 
 
 class ForwardedSession:
-    """The two streams of one mount. `source` is the attached stream at the source; None: the source cannot be reached.
+    """Implements Forwarded. `source` is the attached stream at the source; None: the source cannot be reached.
     `arrived` returns the source's index that the state here has reached. `ttl_s` is the session's time-to-live at the
     source. `lease_s`: the longest lease period there, about; a new leader holds requests back for so long."""
 
@@ -81,11 +82,11 @@ class ForwardedSession:
         settings_json: str = "",
         lease_s: float = LEASE_S,
     ) -> None:
-        self.settings_json: Final = settings_json  # of the volume at the source
         self.session: Final = session
-        self.strong: Final = strong
-        self.ttl_s: Final = ttl_s
-        self.limited: Final = limited
+        self.barrier: Final = self._wait if strong else None
+        self._settings_json = settings_json  # of the volume at the source
+        self._ttl_s = ttl_s
+        self._limited = limited
         self._longer_s = lease_s - LEASE_S
         self._source = source
         self._arrived = arrived
@@ -108,23 +109,32 @@ class ForwardedSession:
         """Whether answers are waiting for the state here."""
         return bool(self._held)
 
+    def amend(self, attached: meta_pb2.Attached) -> None:
+        # Its slice numbers come from the source, and the state here may lack their key.
+        attached.settings_json = with_encoding_of(self._settings_json, attached.settings_json)
+        attached.ttl_ms, attached.limited = int(self._ttl_s * 1000), self._limited
+
     def join(self, stream: Stream) -> None:
-        """Set the client's stream and start forwarding."""
         self._stream = stream
         if self._source is not None:
             self._sent_s = asyncio.get_running_loop().time()
             self._source.start(self)
 
     def leave(self) -> None:
-        """Stop forwarding, because the client's stream has ended. The session continues until it expires."""
         if self._source is not None:
             self._source.abort()
         self._tell([reached for asked in (self._asking, *self._asked.values()) for reached in asked], SourceAway())
 
     # --- to the source ---
 
+    def hear(self, frame: meta_pb2.ClientFrame) -> None:
+        if asyncio.get_running_loop().time() - self._sent_s > self._ttl_s / 6:
+            self._send(meta_pb2.ClientFrame(acked_seq=max(frame.acked_seq, self.session.acked_seq)))
+
+    def renew(self, stream: Stream) -> bool:
+        return False
+
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[Received]) -> list[Received]:
-        """Forward the source's part of a frame with these requests. Returns the requests to answer here."""
         here, expected = [], 0
         # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
         guard = self._stream.guard if self._stream is not None and self._source is not None else None
@@ -143,15 +153,18 @@ class ForwardedSession:
             if frame.detach and self._stream is not None:
                 self._stream.end(DETACHED)  # the session expires at the source
             return here
-        now_s = asyncio.get_running_loop().time()
-        if there.requests or frame.released or frame.detach or now_s - self._sent_s > self.ttl_s / 6:
-            self._sent_s = now_s
+        if there.requests or frame.released or frame.detach:
             if self._stream is not None:
                 self._stream.in_flight += expected
-            self._source.write(there.SerializeToString())
+            self._send(there)
         return here
 
-    def wait(self, reached: Reached) -> None:
+    def _send(self, frame: meta_pb2.ClientFrame) -> None:
+        if self._source is not None:
+            self._sent_s = asyncio.get_running_loop().time()
+            self._source.write(frame.SerializeToString())
+
+    def _wait(self, reached: Reached) -> None:
         """Call `reached` when the state here has everything that the source has now, or with an error if that is not known in
         time."""
         self._asking.append(reached)
@@ -235,4 +248,4 @@ def ending_of(ended: Disconnected) -> Ending:
     end = ended.end
     if end is None or end.code == End.UNAVAILABLE:
         return AWAY._replace(detail=f"{AWAY.detail} ({ended})")
-    return Ending(end.code, end.reason, end.detail, end.errno, request=end.request)
+    return Ending.of(end)

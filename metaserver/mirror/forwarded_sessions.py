@@ -20,11 +20,13 @@ from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, Session
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2
@@ -39,7 +41,7 @@ _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to 
 
 
 class ForwardedSessions:
-    """All forwarded sessions of one leadership at a mirror. `is_heard` returns whether the source can be reached. `found` gets
+    """Implements Forwarding for one leadership at a mirror. `is_heard` returns whether the source can be reached. `found` gets
     the admin address of its leader. `run` lasts until cancelled; then call `close`."""
 
     def __init__(
@@ -62,9 +64,7 @@ class ForwardedSessions:
         self._due = False
         self._credentials = source.credentials()
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit) -> ForwardedSession | None:
-        """Open the forwarded session of a mount that attaches. Returns None if the mount gets, or has, a local session. Raises
-        AttachRefused."""
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> ForwardedSession | None:
         if attach.consistency == meta_pb2.LOCAL or self._sessions.get(attach.session) is not None:
             return None
         strong = attach.consistency == meta_pb2.STRONG
@@ -94,11 +94,10 @@ class ForwardedSessions:
         return forwarded
 
     def stands_in(self, session: LiveSession) -> None:
-        """Note a local session that was opened because the source is away."""
         self._stand_ins.add(session.id)
 
-    def left(self, forwarded: ForwardedSession) -> None:
-        self._forwarded_sessions.discard(forwarded)
+    def left(self, forwarded: Forwarded) -> None:
+        self._forwarded_sessions -= {forwarded}
         forwarded.leave()
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:

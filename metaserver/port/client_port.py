@@ -7,32 +7,35 @@ Rules
  - Reading pauses while the session streams are busy (`wait_for_capacity`), and writing while the client does not read. All
    buffers are bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
  - The transport gets answers in small pieces. TLS never shrinks its buffers, and they could not be freed or counted.
- - A connection stays with the SessionStreams that accepted it, even if this node loses the leadership.
+ - A stream stays with the SessionStreams that accepted it, even if this node loses the leadership. After an ending that
+   `stays`, the connection takes another attach.
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory.
- - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that does not lead answers only
-   REDIRECTS_PER_S clients a second.
+ - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that does not lead sends only
+   REDIRECTS_PER_S clients a second to the leader.
  - A connection that does not read its last bytes is cut after LINGER_S.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine
-from typing import Final, cast
+from typing import Final, Protocol, cast
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
+from keelfs.metaserver.proxy import link
+from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import GONE, Ending, broken
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
-from keelfs.protos import meta_pb2
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.consensus.notices import Notices
@@ -47,11 +50,19 @@ _ATTACH_BYTES: Final = 32 << 10  # of whole frames, which an opening may always 
 _TLS_READ_BYTES: Final = 256 << 10  # up to which each of the two receive buffers of TLS grows
 _FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
 REDIRECTS_PER_S: Final = 64
+_ATTACH_TAG: Final = b"\x0a"  # with which only a frame with `attach` begins
 #: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
 _REFUSED: Final = (
     *("tls", "too-many-connections", "too-many-sessions", "stalled", "denied", "wrong-secret"),
     *("protocol", "bad-frame", "no-volume", "no-subdir", "not-a-directory"),
 )
+
+
+class Proxying(Protocol):
+    """The part of Leadership that concerns proxies."""
+
+    def proxy(self) -> SessionStreams | None: ...
+    def downlinks(self) -> Downlinks | None: ...
 
 
 class FramedListener(Listener):
@@ -64,14 +75,11 @@ class FramedListener(Listener):
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
         limits: PortLimits | None = None,
+        proxying: Proxying | None = None,
     ) -> None:
-        refusals = _Refusals()
-        super().__init__(
-            lambda opening: _Connection(current, opening, refusals, self.refused),
-            limits=limits or PortLimits(),
-            on_fatal=on_fatal,
-            tls=tls,
-        )
+        super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
+        self.refusals: Final = _Refusals()
+        self.proxying: Final = proxying
         self.refused.update(dict.fromkeys(_REFUSED, 0))
         self._current = current
         self._redirects = (0, 0)  # a second, and how many it has had
@@ -79,11 +87,38 @@ class FramedListener(Listener):
     def _sheds(self) -> bool:
         """After a failover, thousands of clients ask a node that does not lead. They try the next one even without its answer,
         which would cost both sides a handshake."""
-        if self._tls is None or not isinstance(self._current(), Ending):
-            return False
-        second, (counted, count) = int(time.monotonic()), self._redirects
-        self._redirects = second, count + 1 if second == counted else 1
-        return self._redirects[1] > REDIRECTS_PER_S
+        return self._tls is not None and isinstance(self._current(), Ending) and self._redirected() >= REDIRECTS_PER_S
+
+    def _redirected(self) -> int:
+        second, count = self._redirects
+        return count if second == int(time.monotonic()) else 0
+
+    async def begin(self, raw: bytes, who: caller.Caller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
+        """Attach a client with its first frame: as the leader, or else as a proxy."""
+        own = self._current()
+        streams = self._proxy_for(raw) if isinstance(own, Ending) else own
+        if streams is None:
+            assert isinstance(own, Ending)
+            return self._redirect(own)
+        begun = await streams.begin(raw, who)
+        if not isinstance(begun, Ending):
+            return streams, *begun
+        if isinstance(own, Ending) and begun.reason != "no-session":  # a proxy's state may be too old for other verdicts
+            return self._redirect(own)
+        if begun.reason in _REFUSED:
+            self.refused[begun.reason] += 1
+        return begun
+
+    def _redirect(self, ending: Ending) -> Ending:
+        self._redirects = int(time.monotonic()), self._redirected() + 1
+        return ending
+
+    def _proxy_for(self, raw: bytes) -> SessionStreams | None:
+        with contextlib.suppress(wire.FrameError):
+            attach = wire.decode_frame(raw).attach
+            if self.proxying is not None and attach.any_node and attach.acknowledges and not attach.relayed:
+                return self.proxying.proxy()
+        return None
 
 
 class _Refusals:
@@ -102,12 +137,9 @@ class _Refusals:
 class _Connection(asyncio.Protocol):
     """One connection."""
 
-    def __init__(
-        self, current: Callable[[], SessionStreams | Ending], opening: Opening, refusals: _Refusals, refused: Counter[str]
-    ) -> None:
-        self._refusals = refusals
-        self._refused = refused
-        self._current = current
+    def __init__(self, port: FramedListener, opening: Opening) -> None:
+        self._port = port
+        self._refusals = port.refusals
         self._opening = opening
         self._loop = asyncio.get_running_loop()
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
@@ -124,6 +156,7 @@ class _Connection(asyncio.Protocol):
         self._blocked = False  # the client does not read
         self._ended = False
         self._lingers = False
+        self._is_greeted = False  # MAGIC was sent
         self._timer: asyncio.TimerHandle | None = None
 
     # the transport's calls
@@ -136,7 +169,7 @@ class _Connection(asyncio.Protocol):
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
 
     def data_received(self, data: bytes) -> None:
-        if self._ended or (self._stream is not None and self._stream.ending is not None):
+        if self._ended or (self._stream is not None and (ending := self._stream.ending) is not None and not ending.stays):
             return
         try:
             frames = self._deframer.feed(data)
@@ -180,13 +213,27 @@ class _Connection(asyncio.Protocol):
 
     def _hold(self) -> None:
         """Attach with the first frame. Keep the others until they can be handled."""
+        while self._is_greeted and self._waiting is None and self._held and not self._held[0].startswith(_ATTACH_TAG):
+            self._held.popleft()  # of the stream before
         if self._waiting is None and self._held:
             if self._timer is not None:
                 self._timer.cancel()
-            if self._has_room():
+            if self._held[0] == link.REQUEST:
+                self._become_link()
+            elif self._has_room():
                 self._wait(self._attach(self._held[0]))
         else:
             self._has_room()
+
+    def _become_link(self) -> None:
+        downlinks = self._port.proxying.downlinks() if self._port.proxying is not None else None
+        if downlinks is None or not downlinks.admits(self._caller):
+            self._end(Ending(End.UNAVAILABLE, "not-leader", "only the leader takes links, and only from its cluster's nodes"))
+            return
+        self._opening.settled()
+        self._held.popleft()
+        following = b"".join(map(framed, self._held)) + self._deframer.rest()
+        downlinks.accept(self._transport, self._caller, self._opening.gone).data_received(following)
 
     def _has_room(self) -> bool:
         """Count the memory of an opening, and end it if the port has too much."""
@@ -225,24 +272,20 @@ class _Connection(asyncio.Protocol):
         self._waiting = self._loop.create_task(body)
 
     async def _attach(self, raw: bytes) -> None:
-        streams, self._opening.is_served = self._current(), True
-        begun = streams if isinstance(streams, Ending) else await streams.begin(raw, self._caller)
+        self._opening.is_served = True
+        begun = await self._port.begin(raw, self._caller)
         self._waiting, self._opening.is_served = None, False
         if isinstance(begun, Ending):
-            if begun.reason in _REFUSED:
-                self._refused[begun.reason] += 1
             self._end(begun)
             return
-        assert not isinstance(streams, Ending)
         self._opening.settled()
-        self._streams = streams
-        self._session, self._stream = begun
+        self._streams, self._session, self._stream = begun
         if self._ended:
             self._leave()
             return
         self._held.popleft()
         self._stream.wake, self._stream.lane.on_shed = self._wake, self._on_shed
-        self._transport.write(MAGIC)
+        self._transport.write(self._greeting())
         self._flush()
         self._take_held()
 
@@ -295,7 +338,7 @@ class _Connection(asyncio.Protocol):
                 self._end(stream.ending)
         if self._blocked or stream.lane.memory_bytes:
             self._count()
-        if stream.ending is not None:
+        if stream.ending is not None and self._stream is stream:
             self._linger()
 
     def _send_pieces(self) -> bool:
@@ -319,16 +362,26 @@ class _Connection(asyncio.Protocol):
             return
         if ending.code in (End.INVALID_ARGUMENT, End.RESOURCE_EXHAUSTED):
             self._refusals.note("a client was refused", ending.reason, peer=self._opening.peer, detail=ending.detail)
-        end = End(
-            code=ending.code,
-            reason=ending.reason,
-            detail=wire.printable(ending.detail),
-            errno=ending.errno,
-            leader=ending.leader,
-            request=ending.request,
-        )
-        greeting = b"" if self._stream is not None else MAGIC
-        self._close(greeting + framed(meta_pb2.ServerFrame(end=end).SerializeToString()))
+        last = self._greeting() + framed(ending.frame())
+        if ending.stays and not self._lingers:
+            self._await_attach()
+            self._transport.write(last)
+        else:
+            self._close(last)
+
+    def _greeting(self) -> bytes:
+        was_greeted, self._is_greeted = self._is_greeted, True
+        return b"" if was_greeted else MAGIC
+
+    def _await_attach(self) -> None:
+        """Leave the stream, and keep the connection for the next one."""
+        if self._waiting is not None:
+            self._waiting.cancel()
+        self._leave()
+        self._waiting = self._session = None
+        self._held.clear()
+        self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
+        self._transport.resume_reading()
 
     def _refuse_stranger(self, received: bytes) -> None:
         """Disconnect a client that speaks another protocol."""

@@ -22,11 +22,10 @@ from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.gate import Gate
 from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.config import SOCKETS, ServerConfig, ServerError, split_address
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener
-from keelfs.metaserver.serving.session_streams import SessionStreams
-from keelfs.metaserver.session.endings import Ending
 from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
@@ -56,12 +55,12 @@ class Ready(NamedTuple):
 
 
 class Ports:
-    """Both ports. Call `start`, and `stop` in any case. `streams`: as FramedListener's `current`."""
+    """Both ports. Call `start`, and `stop` in any case."""
 
     def __init__(
         self,
         config: ServerConfig,
-        streams: Callable[[], SessionStreams | Ending],
+        leadership: Leadership,
         gate: Gate,
         admin: AdminService,
         activity: ActivityService,
@@ -71,7 +70,7 @@ class Ports:
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._config = config
-        self._streams = streams
+        self._leadership = leadership
         self._gate = gate
         self._admin = admin
         self._activity = activity
@@ -89,7 +88,7 @@ class Ports:
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
-        self._clients = FramedListener(self._streams, self._on_fatal, for_clients, limits.clients)
+        self._clients = FramedListener(self._leadership.current, self._on_fatal, for_clients, limits.clients, self._leadership)
         self._grpc = AdminPort(
             self._make_grpc,
             config.data_dir / SOCKETS,

@@ -243,6 +243,8 @@ class Applier:
                 raise
             if self._changelog is not None:
                 self._changelog.restart(Point(index, digest), reads.sessions(self._store))
+            if self.observers is not None:
+                self.observers.on_replaced()
         self._marks.passed(index)
 
     async def close(self) -> None:

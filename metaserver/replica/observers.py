@@ -2,8 +2,8 @@
 
 While this node leads, its tables of sessions, open files and caches (leader/leader_state.py) must follow the state exactly. So
 they are updated from the applied entries, in index order, inside `Applier.apply` and before any answer is sent. Proposals would
-not be sufficient: one whose outcome was reported as unknown may still be applied. Followers have no observers. An exception in
-an observer stops the replicator like one in `apply`, because the tables can no longer be trusted.
+not be sufficient: one whose outcome was reported as unknown may still be applied. A follower has observers only as a
+proxy. An exception in an observer stops the replicator like one in `apply`: the tables can no longer be trusted.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ class Observers:
     ) -> None:
         """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position."""
         self.on_costly = on_costly
+        self.on_replaced: Callable[[], None] = lambda: None  # a state image was installed, so they have missed entries
         self._handlers: dict[type[Op], tuple[Handler, ...]] = {}
         self._each_entry = each_entry
         for observer in observers:

@@ -21,13 +21,12 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_left_at
 from keelfs.metaserver.lease.admission import Admission
-from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
-from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.serving import open_claims, recorded_paths
 from keelfs.metaserver.session import session_limits
 from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.forwarding import Forwarded, Forwarding
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.permits import CHANGED, Permits, denied
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
@@ -48,17 +47,17 @@ _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token co
 
 
 class Attachment(NamedTuple):
-    """An accepted client. `forwarded`: at a mirror, its session at the source."""
+    """An accepted client. `forwarded`: if its session is at a source or at the leader."""
 
     session: LiveSession
     volume: Volume
     permit: Permit
-    forwarded: ForwardedSession | None
+    forwarded: Forwarded | None
 
 
 @dataclass(frozen=True, slots=True)
 class Attachments:
-    """For one leadership. `barrier`: None on a single node. `forwarded_sessions`: at a mirror only."""
+    """For one leadership. `barrier`: None on a single node. `forwarded_sessions`: at a mirror or a proxy."""
 
     txn: WithSnapshots
     permits: Permits
@@ -68,7 +67,7 @@ class Attachments:
     open_files: OpenFiles
     admission: Admission
     barrier: Barrier | None
-    forwarded_sessions: ForwardedSessions | None
+    forwarded_sessions: Forwarding | None
 
     async def attach(self, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
         """`caller`: of the connection. Raises FrameError, AttachRefused, ReplicationError."""
@@ -84,9 +83,10 @@ class Attachments:
             if self.sessions.is_rush:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
             await self.barrier.reached()
+        connected = caller
         try:
-            caller = self.permits.authenticate(attach, caller)
-            return await self._admit(attach, caller)
+            caller = self.permits.authenticate(attach, connected)
+            return await self._admit(attach, caller, connected)
         except Denied as refusal:
             self.permits.policy.note_refusal(
                 refusal.bearer if isinstance(refusal, DeniedToken) else caller, "attach", str(refusal)
@@ -97,7 +97,7 @@ class Attachments:
                 self.permits.policy.note_refusal(caller, "attach", str(refused))
             raise
 
-    async def _admit(self, attach: meta_pb2.Attach, caller: Caller) -> Attachment:
+    async def _admit(self, attach: meta_pb2.Attach, caller: Caller, connected: Caller) -> Attachment:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self.permits.policy
         if b"@" in attach.subdir:
@@ -118,7 +118,7 @@ class Attachments:
         try:
             await budget.share.turn(budget.owner)
             budget.share.charge(ATTACH_S)
-            return await self._attach(attach, caller, grant, most)
+            return await self._attach(attach, caller, connected, grant, most)
         finally:
             for one in budget.levels:
                 one.attaching -= 1
@@ -149,7 +149,9 @@ class Attachments:
             return refused.ending.reason == "not-a-directory"
         return True
 
-    async def _attach(self, attach: meta_pb2.Attach, caller: Caller, grant: Grant, sessions_max: int) -> Attachment:
+    async def _attach(
+        self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, grant: Grant, sessions_max: int
+    ) -> Attachment:
         volume = self._volume(attach.volume)
         # An older client would write plain data, or take an encrypted spill for a file's contents.
         if any(attach.decodes < _DECODES[name] for name in encodings_in(volume.settings_json)):
@@ -162,7 +164,7 @@ class Attachments:
         subtree = await self._subtree(volume, grant, caller, way)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         at_source = self.forwarded_sessions
-        forwarded = await at_source.open(attach, permit) if at_source is not None else None
+        forwarded = await at_source.open(attach, permit, connected) if at_source is not None else None
         if forwarded is not None:
             session = forwarded.session
         elif attach.session:

@@ -21,7 +21,7 @@ from keelfs.metaserver.store.overlay import GROUP_BYTES
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, packed_entries
 
-#: Returns those of some directories that other sessions hold.
+#: Returns those of some entries whose attributes this node does not know for certain.
 _Hidden = Callable[[frozenset[int]], frozenset[int]]
 
 ENTRIES_MIN: Final = 32  # smaller pages are cheap to read again
@@ -51,7 +51,7 @@ class _Read(NamedTuple):
     """See `_Page`."""
 
     page: reads.Page
-    directories: frozenset[int]
+    apart: frozenset[int]
     hidden: frozenset[int]
 
 
@@ -61,8 +61,8 @@ class _Page:
     count: int
     last: int  # cookie
     eof: bool
-    directories: frozenset[int]  # among the entries
-    hidden: frozenset[int]  # those of them that have no attributes, because a mount holds them
+    apart: frozenset[int]  # the entries that a lease on the directory does not cover: directories, and files with several names
+    hidden: frozenset[int]  # those of them that have no attributes
     linked: list[int]  # see `_add_entries`
     sources: frozenset[bytes]  # the groups of keys that it was made from
 
@@ -102,13 +102,13 @@ def _add_entries(
     return linked
 
 
-def _encode(read: reads.Page, directories: frozenset[int], hidden: frozenset[int]) -> _Page:
+def _encode(read: reads.Page, apart: frozenset[int], hidden: frozenset[int]) -> _Page:
     response, entries = meta_pb2.Response(), read.entries
     linked = _add_entries(response, read, hidden)
     sources = frozenset([keys.listings(read.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
     if not namespace.is_live(read.directory.ino):  # a snapshot never changes, but another one may get its slot
         sources |= {keys.snapshot(read.directory.volume, namespace.split(read.directory.ino)[0])}
-    return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, read.eof, directories, hidden, linked, sources)
+    return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, read.eof, apart, hidden, linked, sources)
 
 
 class ListingPages:
@@ -177,12 +177,12 @@ class ListingPages:
 
     def _read(self, key: PageKey, hidden_among: _Hidden) -> _Read:
         page = reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs)
-        directories = frozenset([inode.ino for _, _, _, inode in page.entries if inode is not None and inode.is_dir])
-        return _Read(page, directories, hidden_among(directories))
+        apart = frozenset([one.ino for _, _, _, one in page.entries if one and (one.is_dir or one.parent != key.ino)])
+        return _Read(page, apart, hidden_among(apart))
 
     def _kept(self, key: PageKey, hidden_among: _Hidden) -> _Page | None:
         page = self._pages.get(key)
-        if page is None or (page.directories and page.hidden != hidden_among(page.directories)):
+        if page is None or (page.apart and page.hidden != hidden_among(page.apart)):
             return None
         self._asked.add(key)
         return page

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.core import reads
@@ -55,6 +55,22 @@ _FIRST_CHUNKS_MAX: Final = 384
 _SNAPSHOT_FIRST_CHUNKS_MAX: Final = 128
 
 
+class Obstacles(Protocol):
+    """Knows where the state of this node may be out of date. At the leader, these are the directories that mounts hold
+    (lease/admission.py). At a proxy, they are all on which it has no shared lease (proxy/shared_leases.py)."""
+
+    def concerns(self, stream: Stream) -> bool:
+        """Whether any request of this stream may have to wait."""
+
+    def defers(
+        self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
+    ) -> bool:
+        """Whether the request has to wait. Then `again(reported)` is called later, and must ask again."""
+
+    def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
+        """Those entries of a listing whose attributes it must omit."""
+
+
 @dataclass(frozen=True, slots=True)
 class Queries:
     """Answers reads for all sessions."""
@@ -68,6 +84,7 @@ class Queries:
     reservations: Reservations
     clones: Clones
     lessor: Lessor
+    obstacles: Obstacles
     objects: object_requests.ObjectRequests
     groups: CacheGroups
     pages: ListingPages
@@ -190,7 +207,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     interest.watch(stream, ino)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
     key = PageKey(ino, m.after, limit, m.attrs, unlisted)
-    hidden_among = partial(query.lessor.table.hidden_among, session.id)
+    hidden_among = partial(query.obstacles.hidden_among, stream)
     if m.first_chunks and m.attrs:
         key = key._replace(limit=min(limit, _FIRST_CHUNKS_MAX if is_live(ino) else _SNAPSHOT_FIRST_CHUNKS_MAX))
         linked, size = query.pages.answer_with_chunks(response, key, hidden_among)

@@ -20,9 +20,16 @@ GATHER_S: Final = 0.05
 
 
 class Renewals:
-    """The renewals of one leadership. `barrier`: None on a single node. `ending_of`: how a stream ends without a majority."""
+    """The renewals of one leadership. `barrier`: None on a single node. `ending_of`: how a stream ends without a majority.
+    `may_hold`: whether a session may have exclusive leases. A proxy renews the other mounts by itself."""
 
-    def __init__(self, barrier: Barrier | None, ending_of: Callable[[ReplicationError], Ending]) -> None:
+    def __init__(
+        self,
+        barrier: Barrier | None,
+        ending_of: Callable[[ReplicationError], Ending],
+        may_hold: Callable[[int], bool] = lambda session: True,
+    ) -> None:
+        self._may_hold = may_hold
         self._barrier = barrier
         self._ending_of = ending_of
         self._asking: set[Stream] = set()
@@ -46,4 +53,6 @@ class Renewals:
                 stream.end(self._ending_of(error))
             elif stream.ending is None:  # one that ends may have dropped notifications
                 stream.frame.renewed = True
+                if stream.watcher is not None:
+                    stream.frame.holds_nothing = not self._may_hold(stream.session)
                 stream.wake()

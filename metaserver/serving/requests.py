@@ -90,6 +90,7 @@ class Requests:
         self._lessor = queries.lessor
         self._leases = queries.lessor.table
         self._admission = queries.lessor.admission
+        self._obstacles = queries.obstacles
         self._writes = writes
         self._locks = locks
         self._acknowledgements = acknowledgements
@@ -115,7 +116,7 @@ class Requests:
         # This loop runs for every request of every mount, so it looks up what it can only once.
         changes, queries, barrier = wire.CHANGES, self._queries, stream.barrier
         waiting: Reads = []
-        may_wait = self._admission.concerns(stream)
+        may_wait = self._obstacles.concerns(stream)
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
         share, throttle, waiting_bytes = lane.share, lane.throttle, 0
         for request, sent in pending:
@@ -163,7 +164,7 @@ class Requests:
     def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
         """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
         again = partial(self._resume, session, stream, received)
-        deferred = self._admission.defers(stream, received[0], kind, again, reported=reported)
+        deferred = self._obstacles.defers(stream, received[0], kind, again, reported=reported)
         if deferred:
             stream.in_flight += 1
             stream.lane.hold(_waiting_bytes(received))

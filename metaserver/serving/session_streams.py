@@ -1,7 +1,7 @@
-"""Handles the frames of client streams while this node leads.
+"""Handles the frames of client streams while this node leads, or serves as a proxy.
 
 attachments.py handles the first frame, and requests.py the requests of the others. There is one object per leadership
-(leader/leader_state.py), and its streams end with it. A late answer only sees the old tables and does no harm.
+or proxy (leader/serving_state.py), and its streams end with it. A late answer only sees the old tables and does no harm.
 
 Frames are decoded here, so that an invalid one ends its own stream with a clear status.
 
@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
-from collections.abc import Mapping, MutableSequence, Sequence
+from collections.abc import Callable, Mapping, MutableSequence, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -33,7 +33,6 @@ from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.limits.owners import owner_of
-from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.replica.writes import Writes
@@ -47,11 +46,11 @@ from keelfs.metaserver.serving.requests import WAITING_BYTES, Requests
 from keelfs.metaserver.session import stalls
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.endings import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, broken
+from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.permits import REVIEW_S
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
 from keelfs.metaserver.session.streams import Stream
-from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
@@ -89,10 +88,10 @@ class SessionStreams:
         writes: Writes,
         locks: LockCounts,
         acknowledgements: Acknowledgements,
-        activity: LeaderActivity,
+        activity: LeaderActivity | None,
     ) -> None:
         self._resources = resources
-        self._activity = activity if activity.is_on else None
+        self._activity = activity if activity is not None and activity.is_on else None
         self._txn = resources.store
         self._clock = resources.clock
         self._budgets = attachments.budgets
@@ -111,8 +110,8 @@ class SessionStreams:
         self._admission = queries.lessor.admission
         self._forwarded_sessions = attachments.forwarded_sessions
         self._streams: set[Stream] = set()
-        self._forwarded: dict[Stream, ForwardedSession] = {}  # at a mirror: their sessions at the source
-        self._renewals = Renewals(attachments.barrier, self.ending_of)
+        self._forwarded: dict[Stream, Forwarded] = {}  # at a mirror or a proxy
+        self._renewals = Renewals(attachments.barrier, self.ending_of, self._leases.may_hold)
         self._requests = Requests(queries, writes, locks, acknowledgements, resources.policy, self)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks = BackgroundTasks()
@@ -126,7 +125,6 @@ class SessionStreams:
         """End every stream and refuse new ones. Only the first call's ending counts."""
         self._closed = self._closed or ending
         self.end_streams(self._closed)
-        self._resources.policy.suspended.clear()  # only a leader notices when they are added again
 
     def end_streams(self, ending: Ending) -> None:
         """End every stream. The clients may reconnect."""
@@ -240,9 +238,11 @@ class SessionStreams:
 
     # --- one stream ---
 
-    async def begin(self, raw: bytes, caller: Caller) -> tuple[LiveSession, Stream] | Ending:
+    async def begin(
+        self, raw: bytes, caller: Caller, watcher_of: Callable[[int], Stream] | None = None
+    ) -> tuple[LiveSession, Stream] | Ending:
         """Attach a client with its first frame. Returns the session and its new stream, in which `attached` is already queued,
-        or the reason for a refusal."""
+        or the reason for a refusal. `watcher_of`: for a client of a proxy, the proxy's watcher in a volume."""
         try:
             if (refusal := self._closed) is not None:
                 return refusal
@@ -251,6 +251,7 @@ class SessionStreams:
             if (refusal := self._closed) is not None:
                 return refusal
             stream = self._new_stream(frame.attach, session, permit, forwarded)
+            stream.watcher = watcher_of(session.volume) if watcher_of is not None else None
             session.is_transient = frame.attach.transient
             self._connect(session, stream, volume, permit, forwarded, resumed=bool(frame.attach.session))
             self._review(session)  # the grant may have changed while the attach waited
@@ -280,7 +281,8 @@ class SessionStreams:
             self._hear(session, stream, frame)
             # A frame without work is free at a modest rate. Any other runs at once if its identity has time left in its turn,
             # and otherwise waits in the lane. `_hear` came first, so a busy identity loses no lease by waiting.
-            has_work = frame.requests or frame.released or frame.opened or frame.returned or stream in self._forwarded
+            is_passed_on = frame.detach and stream in self._forwarded
+            has_work = frame.requests or frame.released or frame.opened or frame.returned or is_passed_on
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
             elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
@@ -331,7 +333,7 @@ class SessionStreams:
         self._budgets.leave(stream)
         left_s = stream.lease_ends_s - self._resources.clock()
         # The client may not have noticed the end, and use its caches until its lease is over. So changes still wait for it.
-        if stream.acknowledges and left_s > 0 and not stream.detaching:
+        if stream.acknowledges and left_s > 0 and not stream.detaching and stream.watcher is None:
             self._former.setdefault(session.id, set()).add(stream)
             asyncio.get_running_loop().call_later(left_s, self._forget, stream)
         else:
@@ -353,7 +355,8 @@ class SessionStreams:
 
     def _renew(self, stream: Stream) -> None:
         """Renew a lease. The client has dropped the caches of its former streams, so only its kernel's are left to expire."""
-        self._renewals.ask(stream)
+        if (forwarded := self._forwarded.get(stream)) is None or not forwarded.renew(stream):
+            self._renewals.ask(stream)
         for former in self._former.pop(stream.session, ()):
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
@@ -411,11 +414,9 @@ class SessionStreams:
 
     # --- attach ---
 
-    def _new_stream(
-        self, attach: meta_pb2.Attach, session: LiveSession, permit: Permit, forwarded: ForwardedSession | None
-    ) -> Stream:
+    def _new_stream(self, attach: meta_pb2.Attach, session: LiveSession, permit: Permit, forwarded: Forwarded | None) -> Stream:
         """Make the stream, and decide what its client may cache."""
-        barrier = forwarded if forwarded is not None and forwarded.strong else self._attachments.barrier
+        barrier = None if self._attachments.barrier is None else self._attachments.barrier.wait
         throttle = self._budgets.throttle_of(permit.caller, session.id)
         stream = Stream(
             session.volume,
@@ -425,7 +426,7 @@ class SessionStreams:
             in_flight_max=self._in_flight_max,
             on_error=self._fail,
             guard=self._permits.guard(permit, session.id),
-            barrier=None if barrier is None else barrier.wait,
+            barrier=barrier if forwarded is None else forwarded.barrier or barrier,
             wall_ns=self._resources.time.wall_ns if forwarded is None else None,  # otherwise files get the source's time
             position=self._resources.position if attach.relayed else None,
         )
@@ -447,7 +448,7 @@ class SessionStreams:
         stream: Stream,
         volume: Volume,
         permit: Permit,
-        forwarded: ForwardedSession | None,
+        forwarded: Forwarded | None,
         *,
         resumed: bool,
     ) -> None:
@@ -464,9 +465,7 @@ class SessionStreams:
         with contextlib.suppress(FsError):  # destroyed meanwhile
             volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
-        if forwarded is not None:  # its slice numbers come from the source, and the state here may lack their key
-            attached.settings_json = with_encoding_of(forwarded.settings_json, attached.settings_json)
-        attached.ttl_ms = int((self._sessions.ttl_s if forwarded is None else forwarded.ttl_s) * 1000)
+        attached.ttl_ms = int(self._sessions.ttl_s * 1000)
         attached.resumed = resumed
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
@@ -479,7 +478,10 @@ class SessionStreams:
         attached.cluster = source.cluster if source is not None else self._resources.cluster_id()
         attached.addresses.extend(self._resources.addresses())
         attached.sessions = len(self._sessions)
-        attached.limited = self._reservations.limited(volume.id) if forwarded is None else forwarded.limited
+        attached.limited = self._reservations.limited(volume.id)
+        attached.leader = self._resources.proxied_leader()
+        if forwarded is not None:
+            forwarded.amend(attached)
         self._reservations.drop_session(session.id)
         stream.cut()
         self._budgets.join(stream.budget, stream)
@@ -497,7 +499,11 @@ class SessionStreams:
         """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
-        stream.lease_ends_s = session.heard_s + session.lease_s
+        stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else session.lease_s)
+        if (forwarded := self._forwarded.get(stream)) is not None:
+            forwarded.hear(frame)
+        if frame.leaves:
+            stream.end(GONE)
         if frame.renew:
             self._renew(stream)
         if (acked_seq := frame.acked_seq) > session.acked_seq:

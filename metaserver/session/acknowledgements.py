@@ -13,10 +13,11 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Iterable
+import itertools
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.lease_times import LEASE_S
@@ -37,6 +38,21 @@ class _Unacknowledged:
     holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
 
 
+class _Awaited(NamedTuple):
+    """A change, as it waits for one stream."""
+
+    notice: int
+    deadline_s: float
+    change: _Unacknowledged
+
+
+_Waiting = OrderedDict[_Unacknowledged, _Awaited]  # the oldest first
+
+
+def _oldest(waiting: _Waiting) -> _Awaited:
+    return next(iter(waiting.values()))
+
+
 class Acknowledgements:
     """The changes of one leadership that wait for acknowledgements."""
 
@@ -53,22 +69,33 @@ class Acknowledgements:
         self._clock = clock
         self._too_slow = too_slow
         self._changes: dict[tuple[int, int], _Unacknowledged] = {}
-        self._waiting: dict[Stream, deque[tuple[int, float, _Unacknowledged]]] = {}  # notice, deadline, change; oldest first
+        self._waiting: dict[Stream, _Waiting] = {}
+        self.own_seqs: Final = itertools.count(-1, -1)  # to wait for acknowledgements without a session's change
 
     @property
     def unfinished(self) -> int:
         """How many changes lack an acknowledgement."""
         return len(self._changes)
 
-    def notified(self, session: int, seq: int, streams: Iterable[Stream]) -> None:
-        """An operation was applied, and its invalidations are queued in these streams."""
+    def notified(self, session: int, seq: int, streams: Iterable[Stream], evicted: Sequence[int] = ()) -> None:
+        """An operation was applied, and its invalidations are queued in these streams. `evicted`: they prepare an exclusive
+        lease on these inodes instead."""
         now_s = self._clock()
         waiting = [one for one in streams if one.acknowledges and one.session != session and one.lease_ends_s > now_s]
         if not waiting or not seq:
             return
         change = self._changes[session, seq] = _Unacknowledged((session, seq), len(waiting), now_s)
         for stream in waiting:
-            self._waiting.setdefault(stream, deque()).append((stream.next_notice, stream.lease_ends_s, change))
+            self._waiting.setdefault(stream, OrderedDict())[change] = _Awaited(stream.next_notice, stream.lease_ends_s, change)
+            stream.awaited(session, seq, evicted)
+
+    def ping(self, stream: Stream, then: Callable[[], None]) -> None:
+        """Call `then` when the client has acknowledged everything up to now, or when its stream has ended instead."""
+        if stream.lease_ends_s <= self._clock():
+            self._too_slow(stream)
+        stream.ask_for_acknowledgement()
+        self.notified(0, seq := next(self.own_seqs), [stream])
+        self.answer(0, seq, then)
 
     def is_unheard(self, session: int, seq: int) -> bool:
         """Whether another mount may still show the state before the operation."""
@@ -92,18 +119,18 @@ class Acknowledgements:
 
     def heard(self, stream: Stream, notice: int, *, holds_follow: bool = False) -> None:
         """The client acknowledges all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
-        waiting = self._waiting.get(stream)
-        while waiting and waiting[0][0] <= notice:
-            change = waiting.popleft()[2]
-            if holds_follow and stream.cached_opens:
-                change.holds_s = max(change.holds_s, stream.lease_ends_s - self._clock())
-            self._finish(change)
-        if waiting is not None and not waiting:
-            self._waiting.pop(stream, None)
+        while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).notice <= notice:
+            self._heard(stream, oldest.change, holds_follow)
+
+    def heard_change(self, stream: Stream, session: int, seq: int, *, holds_follow: bool) -> None:
+        """A proxy acknowledges one change. Earlier ones may still wait for a slow mount there."""
+        if (change := self._changes.get((session, seq))) in self._waiting.get(stream, ()):
+            assert change is not None
+            self._heard(stream, change, holds_follow)
 
     def leave(self, stream: Stream) -> None:
         """Stop waiting for a stream: nothing that its client has cached is in use any more."""
-        for _, _, change in self._waiting.pop(stream, ()):
+        for change in self._waiting.pop(stream, ()):
             self._finish(change)
 
     async def run(self) -> None:
@@ -117,15 +144,22 @@ class Acknowledgements:
         now_s = self._clock()
         passed_s, self._looked_s = now_s - self._looked_s, now_s
         if passed_s <= _LOOK_S + SLOW_S:  # otherwise the leader itself was late
-            self._delayed([one for one, waiting in self._waiting.items() if waiting[0][2].since_s < now_s - SLOW_S], passed_s)
-        for stream in [stream for stream, waiting in self._waiting.items() if waiting[0][1] <= now_s]:
+            slow = [one for one, waiting in self._waiting.items() if _oldest(waiting).change.since_s < now_s - SLOW_S]
+            self._delayed(slow, passed_s)
+        for stream in [stream for stream, waiting in self._waiting.items() if _oldest(waiting).deadline_s <= now_s]:
             self._too_slow(stream)
-            waiting = self._waiting[stream]
-            while waiting and waiting[0][1] <= now_s:
-                self._finish(waiting.popleft()[2])
-            if not waiting:
-                del self._waiting[stream]
-        return min([_LOOK_S, *(waiting[0][1] - now_s for waiting in self._waiting.values())])
+            while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).deadline_s <= now_s:
+                self._heard(stream, oldest.change, False)
+        return min([_LOOK_S, *(_oldest(waiting).deadline_s - now_s for waiting in self._waiting.values())])
+
+    def _heard(self, stream: Stream, change: _Unacknowledged, holds_follow: bool) -> None:
+        waiting = self._waiting[stream]
+        del waiting[change]
+        if not waiting:
+            del self._waiting[stream]
+        if holds_follow and stream.cached_opens:
+            change.holds_s = max(change.holds_s, stream.lease_ends_s - self._clock())
+        self._finish(change)
 
     def _finish(self, change: _Unacknowledged) -> None:
         """One more stream does not show the old state. After the last one, answer the change if its result is known."""

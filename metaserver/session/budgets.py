@@ -126,7 +126,8 @@ class Budgets:
         with these streams, and if it goes on with others, with all."""
         by_client: dict[Throttle, list[Stream]] = {}
         for stream in streams:
-            by_client.setdefault(stream.lane.throttle, []).append(stream)
+            if stream.session > 0:  # a proxy throttles its mounts itself
+                by_client.setdefault(stream.lane.throttle, []).append(stream)
         for throttle, own in by_client.items():
             session, now_s = self.sessions.get(own[0].session), self.clock()
             could_cache = throttle.uncached_until_s <= now_s
@@ -165,10 +166,10 @@ class Budgets:
         for session in self.sessions:
             if session.permit is not None:
                 sessions.setdefault(self._of_identity(session.permit.caller), {})[session.id] = session.permit.caller
-            stream = session.stream
-            if stream is not None and stream.is_uncached and stream.lane.throttle.uncached_until_s <= self.clock():
-                stream.end(CACHES_AGAIN)
         for budget in self._connected:
+            for stream in budget.streams:
+                if stream.is_uncached and stream.lane.throttle.uncached_until_s <= self.clock():
+                    stream.end(CACHES_AGAIN)
             if not budget.is_admin:
                 self._limit_watches([one for one in budget.streams if one.ending is None])
         for budget, callers in sessions.items():

@@ -18,13 +18,14 @@ over.
 
 A stream whose root is in a snapshot has one watch for all of it, because only its deletion changes it.
 
+A stream that comes through a proxy gets no invalidations from the leader. Its watches are those of the proxy's watcher.
+
 While a volume has a single stream, watches are recorded but no invalidations are sent.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -61,7 +62,6 @@ class CacheInterest:
     ) -> None:
         """`is_leased`: whether a change was made under an exclusive lease, so that no other stream has the old state."""
         self._is_leased = is_leased
-        self._own_seqs = itertools.count(-1, -1)  # to wait for acknowledgements without a session's change
         self._watches_max = watches_max
         self._acknowledgements = acknowledgements
         self._open_files = open_files
@@ -82,7 +82,7 @@ class CacheInterest:
         return len(self._watches)
 
     def count(self, stream: Stream) -> int:
-        return self._counts[stream.slot] if stream.bit else 0
+        return self._counts[stream.slot] if stream.bit and stream.watcher is None else 0
 
     def watchers(self, inode: Inode) -> set[int]:
         """The sessions with a shared lease on an inode: they may have cached its attributes, contents or entries."""
@@ -99,23 +99,27 @@ class CacheInterest:
 
     def join(self, stream: Stream) -> None:
         """Start sending the stream invalidations for what it watches."""
-        stream.bit = bit = ~self._taken & (self._taken + 1)  # the lowest free one
-        stream.slot = slot = bit.bit_length() - 1
-        self._taken |= bit
-        self._streams[slot] = stream
-        self._counts[slot] = 0
-        self._volumes[stream.volume] = self._volumes.get(stream.volume, 0) | bit
+        if stream.watcher is not None:
+            stream.bit, stream.slot = stream.watcher.bit, stream.watcher.slot
+        else:
+            stream.bit = bit = ~self._taken & (self._taken + 1)  # the lowest free one
+            stream.slot = slot = bit.bit_length() - 1
+            self._taken |= bit
+            self._streams[slot] = stream
+            self._counts[slot] = 0
+            self._volumes[stream.volume] = self._volumes.get(stream.volume, 0) | bit
         self._sessions[stream.session] = stream
         if stream.snapshot:
             self.watch(stream, _whole_snapshot(stream.volume, catalog.slot_of(stream.snapshot)))
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended."""
-        bit, slot = stream.bit, stream.slot
-        if self._streams.get(slot) is not stream:  # removed before; another stream may have its bit by now
+        bit, slot, stream.bit = stream.bit, stream.slot, 0
+        if self._sessions.get(stream.session) is stream:
+            del self._sessions[stream.session]
+        if self._streams.get(slot) is not stream:  # its watcher stays; or it was removed before, and another one has its bit
             return
         del self._streams[slot]
-        stream.bit = 0
         if self._counts.pop(slot):
             self._left |= bit
         else:
@@ -130,8 +134,6 @@ class CacheInterest:
                 table[stream.volume] = left
             else:
                 table.pop(stream.volume, None)
-        if self._sessions.get(stream.session) is stream:
-            del self._sessions[stream.session]
 
     def _forget_watches(self, gone: int) -> None:
         """This visits the watches of all streams."""
@@ -158,12 +160,17 @@ class CacheInterest:
             if ino >> INO_BITS > 0:
                 self.watch(stream, _whole_snapshot(stream.volume, ino >> INO_BITS))
             return
-        if stream.guard is not None and not stream.guard.subtree.is_whole:
+        if stream.watcher is None and stream.guard is not None and not stream.guard.subtree.is_whole:
             stream.end(OVERWATCHED)
         else:
-            self._everything[stream.volume] = self._everything.get(stream.volume, 0) | bit
-            self._forget_watches(bit)
-            self._counts[slot] = 0
+            self.watch_everything(stream)
+
+    def watch_everything(self, stream: Stream) -> None:
+        """Send the stream all changes of its volume."""
+        self._everything[stream.volume] = self._everything.get(stream.volume, 0) | stream.bit
+        if self._counts[stream.slot]:
+            self._forget_watches(stream.bit)
+            self._counts[stream.slot] = 0
 
     def saw(self, stream: Stream, inode: Inode) -> None:
         """Record that the stream was sent an inode's attributes or contents. No new watch is needed if it watches the
@@ -197,13 +204,13 @@ class CacheInterest:
         author = self._sessions.get(item.session)
         bit = 0
         if author is not None:
-            bit = author.bit
+            bit = author.bit if author.watcher is None else 0
             self._shown(author, item.op, result)
         others = self._volumes.get(inode.volume, 0) & ~bit
         # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
         if others and not result.again and not self._is_leased(item, result):
             touch(self, others, item.op, result)
-        seq = item.seq or (next(self._own_seqs) if self._moved else 0)  # `keelfs file remove` has none
+        seq = item.seq or (next(self._acknowledgements.own_seqs) if self._moved else 0)  # `keelfs file remove` has none
         if self._notified:
             if author is not None:
                 self._notified.discard(author)  # of what its operation has changed in the trash or in `.snapshots`
@@ -224,22 +231,24 @@ class CacheInterest:
             result = result._replace(inode=result.inode or listing)  # its directory may be gone
         self._on_touched(_nothing, item, result)
 
-    def evict(self, leaseholder: Stream, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
-        """Before `leaseholder` gets an exclusive lease: have the other streams drop a directory, its names and the attributes
+    def evict(self, session: int, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
+        """Before `session` gets an exclusive lease: have the other streams drop a directory, its names and the attributes
         of these files. When they have, calls `then` with whether one of them has such a file open. They keep the files' pages,
         which the next open checks."""
-        self.watch(leaseholder, directory.ino)
-        others = self._volumes.get(directory.volume, 0) & ~leaseholder.bit
+        others = self._volumes.get(directory.volume, 0)
+        if (leaseholder := self._sessions.get(session)) is not None:
+            self.watch(leaseholder, directory.ino)
+            others &= ~leaseholder.bit if leaseholder.watcher is None else others
         if others:
             for slot in _slots(others & (self._watches.get(directory.ino, 0) | self._everything.get(directory.volume, 0))):
                 self._streams[slot].notify_directory(directory.ino)
             self.tell_inode(others, directory, data=True)
             for file in files:
                 self.tell_inode(others, file, data=False)
-        seq = next(self._own_seqs)
-        self._acknowledgements.notified(leaseholder.session, seq, self._notified)
+        seq = next(self._acknowledgements.own_seqs)
+        self._acknowledgements.notified(session, seq, self._notified, [one.ino for one in (directory, *files)])
         self._notified.clear()
-        self._acknowledgements.then(leaseholder.session, seq, lambda holds_s: then(holds_s > 0))
+        self._acknowledgements.then(session, seq, lambda holds_s: then(holds_s > 0))
 
     def _on_swept(self, _: Item, result: Result) -> None:
         """Send invalidations of what the trash and removed trees have lost."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from keelfs.protos.meta_pb2 import End
+from keelfs.protocol import wire
+from keelfs.protos.meta_pb2 import End, ServerFrame
 
 
 class Ending(NamedTuple):
@@ -17,6 +18,15 @@ class Ending(NamedTuple):
     errno: int = 0
     leader: str = ""
     request: int = 0  # the id of one that must not be sent again
+    stays: bool = False  # the client attaches again on the same connection
+
+    @classmethod
+    def of(cls, end: End) -> Ending:
+        return cls(end.code, end.reason, end.detail, end.errno, end.leader, end.request)
+
+    def frame(self) -> bytes:
+        """The stream's last frame."""
+        return ServerFrame(end=End(**self._replace(detail=wire.printable(self.detail))._asdict())).SerializeToString()
 
 
 DETACHED: Final = Ending(End.OK, "", "")

@@ -65,6 +65,10 @@ class OpenFiles:
         if ino not in self._presumed:
             self._on_free(ino)
 
+    def presumed(self, session: int) -> set[int]:
+        """The inodes that are presumed open in the session."""
+        return set(self._presumed_by.get(session, ()))
+
     def may_be_open(self, session: int, ino: int) -> bool:
         """Whether the session holds the inode, or is presumed to."""
         return self.is_open(session, ino) or ino in self._presumed_by.get(session, ())

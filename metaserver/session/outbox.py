@@ -7,7 +7,7 @@ into the frame under construction (`frame`, then `wake`), which saves a copy.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from keelfs.metaserver.session.endings import (
@@ -104,6 +104,13 @@ class Outbox:
         self.frame.notifications.add().inval_directory.ino = ino
         self._notified()
 
+    def ask_for_acknowledgement(self) -> None:
+        """Give the next frame a notice, even if it has no invalidations."""
+        self._notified()
+
+    def awaited(self, session: int, seq: int, evicted: Sequence[int]) -> None:
+        """A change waits for the acknowledgement of `next_notice`. Only a proxy has to be told (protos/link.proto)."""
+
     def notify(self, notification: meta_pb2.Notification) -> None:
         """Queue a notification other than an invalidation."""
         self.frame.notifications.append(notification)
@@ -152,7 +159,7 @@ class Outbox:
     def cut(self) -> None:
         """Complete the current frame; later additions go into a new one."""
         frame = self.frame
-        if not frame.responses and not frame.notifications and not frame.renewed and not frame.HasField("attached"):
+        if not (frame.responses or frame.renewed or frame.notifications or self._invalidates or frame.HasField("attached")):
             return
         if self._wall_ns is not None:
             frame.now_ns = self._wall_ns()

@@ -218,7 +218,7 @@ def test_damaged_counters_cost_no_more_than_the_writes_until_they_are_repaired(c
     assert not invariants.check(cluster.stores[0])
 
 
-def test_a_mirror_writes_the_same(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_writes_the_same(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     copy = MemoryStore()
     copy.put(keys.MIRROR, mirror.encode(mirror.Mirror(0, NO_DIGEST, 0, "id", "host:1")))
     copy.mark_applied(1)

@@ -20,6 +20,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 OLDEST: Final = codec.FORMAT_VERSION
 SNAPSHOTS: Final = 8
 BATCHES: Final = 8
+PROXIES: Final = 8  # changes no bytes, but shows that every node takes links
 NEWEST: Final = SNAPSHOTS
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"

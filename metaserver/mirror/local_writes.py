@@ -1,8 +1,7 @@
-"""The write queue of a mirror, which accepts no changes from clients.
+"""The write queue of a mirror or a proxy, which logs no changes of clients.
 
-A mirror's state is the source's, so no mount may change it. Changes by mounts go to the source (forwarded_session.py). This
-module serves the mounts without a session there. Their sessions exist only in the leader's memory; after a change of leader,
-these clients start over. Every change is refused with EROFS.
+Changes by mounts go to the owner of their session (session/forwarding.py). This module serves the mounts without one there.
+Their sessions exist only in this node's memory; at another node, these clients start over. Every change is refused with EROFS.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from keelfs.raft.api import Replicator
 FIRST_SESSION: Final = 1 << 62
 
 
-class MirrorWrites(Writes):
-    """Replaces Writes while this cluster is a mirror. `on_session` gets each OpenSession and CloseSession."""
+class LocalWrites(Writes):
+    """Replaces Writes. `why_not`: for a refused change. `on_session` gets each OpenSession and CloseSession."""
 
-    def __init__(self, replicator: Replicator, clock_ns: Callable[[], int], source: str, on_session: Handler) -> None:
+    def __init__(self, replicator: Replicator, clock_ns: Callable[[], int], why_not: str, on_session: Handler) -> None:
         super().__init__(replicator, clock_ns)
-        self._source = source
+        self._refusal = Result(errno.EROFS, why_not)
         self._sessions: dict[int, Session] = {}
         self._numbers = itertools.count(FIRST_SESSION + clock_ns())  # a later leader uses other numbers
         self._on_session = on_session
@@ -41,7 +40,7 @@ class MirrorWrites(Writes):
         if type(item.op) is ops.EndMirror:
             super().submit(item, request, done, volume)
         else:
-            done(self._refusal())
+            done(self._refusal)
 
     async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
         match op:
@@ -55,12 +54,8 @@ class MirrorWrites(Writes):
             case ops.EndMirror():
                 return await super().call(op, by=by)
             case _:
-                return self._refusal()
+                return self._refusal
 
     def _tell(self, op: ops.Op, result: Result) -> Result:
         self._on_session(Item(0, 0, 0, op), result)
         return result
-
-    def _refusal(self) -> Result:
-        only = "this mount is read-only, because it has no session there (--consistency local, or no connection)"
-        return Result(errno.EROFS, f"this is a mirror of {self._source}; {only}")

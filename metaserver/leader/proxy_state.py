@@ -1,0 +1,41 @@
+"""Everything that exists while this node is a proxy. It outlasts leaders, and may run beside this node's own leadership."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from keelfs.core.cluster import mirror
+from keelfs.metaserver.leader.serving_state import ServingState
+from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
+from keelfs.metaserver.proxy.shared_leases import SharedLeases
+from keelfs.metaserver.proxy.uplink import CurrentLink
+from keelfs.metaserver.replica.observers import Observer
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.raft.membership import Member
+
+
+class ProxyState(ServingState):
+    """`leader` returns the node that leads, as far as this one knows."""
+
+    def __init__(self, resources: ServerResources, leader: Callable[[], Member | None]) -> None:
+        super().__init__(resources, None)
+        tables, link = self.tables, CurrentLink()
+        self._proxied = ProxiedSessions(
+            resources, tables.shown, link, leader, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
+        )
+        self.streams = self._make_streams(SharedLeases(tables.shown, link), None, self._proxied, None)
+
+    def _make_writes(self, source: mirror.Mirror | None) -> Writes:
+        return self._local_writes("this mount was started while the cluster had no leader, and can only read its snapshot")
+
+    def owns_data(self) -> bool:
+        return False
+
+    @property
+    def observers(self) -> tuple[Observer, ...]:
+        return self.tables.permits, self.streams, self.tables.interest
+
+    def begin(self) -> None:
+        super().begin()
+        self._tasks.start("link", self._proxied.run)

@@ -1,0 +1,330 @@
+"""The leader's end of a link to a proxy.
+
+Each mount of the proxy has a channel, and through it an ordinary stream here, with its own grant and limits. But the leader
+sends it no invalidations. For those, all mounts of the proxy in one volume count as one large mount: a watcher. A change that
+concerns a watcher waits until the proxy has applied it, and the proxy's mounts have dropped the old state.
+
+The link has a lease like a mount's. It outlasts the link, because the proxy may not have noticed the end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.core import footprint
+from keelfs.core.access.grant import NODE
+from keelfs.core.errors import CorruptState
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.limits.throttle import Throttle
+from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.session_streams import SessionStreams
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.endings import GONE, Ending
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.sessions import LiveSession, Sessions
+from keelfs.metaserver.session.streams import Budget, Stream
+from keelfs.metaserver.session.turns import UNLIMITED, Share
+from keelfs.protos import link_pb2
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.raft.errors import ReplicationError
+
+if TYPE_CHECKING:
+    from keelfs.tls.verified import Verified
+
+#: A link's lease is extended by this much more than needed, so that not every frame has to visit every watcher.
+_AHEAD_S: Final = 0.25
+_HELD_FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
+
+
+@dataclass(frozen=True, slots=True)
+class Downlinks:
+    """The links of one leadership, and the tables that they use."""
+
+    resources: ServerResources
+    streams: SessionStreams
+    sessions: Sessions
+    leases: LeaseTable
+    interest: CacheInterest
+    acknowledgements: Acknowledgements
+    open_files: OpenFiles
+    barrier: Barrier
+    links: set[Link] = field(default_factory=set)
+    tasks: BackgroundTasks = field(default_factory=BackgroundTasks)
+    #: In place of the watchers' sessions. No real one is negative.
+    numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(-1, -1))
+
+    def admits(self, caller: Caller) -> bool:
+        """Whether the caller is a node of this cluster, with a certificate that is still valid."""
+        policy = self.resources.policy
+        is_node = caller.identity in [NODE + name for name in policy.own_nodes()]
+        return caller.insecure or (is_node and policy.trust.accepts(caller.certificate))
+
+    def accept(self, transport: asyncio.Transport, caller: Caller, on_gone: Callable[[], None]) -> Link:
+        """Take over the connection of a caller that is admitted. `on_gone` is called when it has closed."""
+        link = Link(self.resources.on_fatal, lambda: self.resources.store.index_applied, on_gone)
+        link.accept(transport)
+        link.start(_Downlink(self, link, caller))
+        self.links.add(link)
+        return link
+
+    def close(self) -> None:
+        """Call this before the streams end. Then the proxies keep their mounts for the next leader."""
+        for link in tuple(self.links):
+            link.close()
+
+
+class _Watcher(Stream):
+    """Stands for all mounts of a proxy in one volume. The proxy makes their invalidations itself, from the log."""
+
+    def __init__(self, link: Link, volume: int, number: int, clock: Callable[[], float]) -> None:
+        super().__init__(volume, number, Budget(Share(clock, UNLIMITED)), Throttle(), in_flight_max=0, on_error=lambda *_: None)
+        self.acknowledges = self.cached_opens = True
+        self._link = link
+
+    def notify_inode(self, ino: int, data: bool) -> None: ...
+    def notify_snapshot(self, root: int) -> None: ...
+    def notify_entry(self, parent: int, name: bytes) -> None: ...
+    def notify_directory(self, ino: int) -> None: ...
+
+    def awaited(self, session: int, seq: int, evicted: Sequence[int]) -> None:
+        # An administrator's change has no seq by which the proxy could find it. It waits for the end of the lease.
+        if seq > 0 or evicted:
+            self._link.send(awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, evicted=evicted))
+
+    def end(self, ending: Ending) -> None:
+        """One slow mount must not cost all others their link. The proxy ends that mount's stream."""
+
+
+class _Downlink:
+    """Implements LinkEnd."""
+
+    def __init__(self, leader: Downlinks, link: Link, caller: Caller) -> None:
+        self._leader = leader
+        self._link = link
+        self._caller = caller
+        self._clock = leader.resources.clock
+        self._lease_ends_s = 0.0
+        self._channels: dict[int, _Channel] = {}
+        self._watchers: dict[int, _Watcher] = {}  # by volume
+        self._of_volumes: dict[int, _Watcher] = {}  # those that watch a whole volume
+
+    def frame(self, frame: link_pb2.LinkFrame) -> None:
+        if (ends_s := self._clock() + LEASE_S) > self._lease_ends_s:
+            self._lease_ends_s = ends_s + _AHEAD_S
+            for watcher in (*self._watchers.values(), *self._of_volumes.values()):
+                watcher.lease_ends_s = self._lease_ends_s
+        for item in frame.items:
+            if self._link.is_open and (handle := _ITEMS.get(item.WhichOneof("what") or "")) is not None:
+                handle(self, item)
+
+    def closed(self) -> None:
+        self._leader.links.discard(self._link)
+        for channel in tuple(self._channels.values()):
+            channel.close()
+        for watcher in (*self._watchers.values(), *self._of_volumes.values()):
+            asyncio.get_running_loop().call_later(max(self._lease_ends_s - self._clock(), 0), self._forget, watcher)
+
+    # --- channels ---
+
+    def open(self, item: link_pb2.LinkItem) -> None:
+        m = item.open
+        shown = _verified(m.certificate.ca, m.certificate.expires_s, *m.certificate.roots) if m.certificate.expires_s else None
+        caller = Caller(m.identity, m.address, m.expires_s, insecure=m.insecure, certificate=shown)
+        self._channels[item.id] = channel = _Channel(self._leader, self._link, item.id, self._channels)
+        self._leader.tasks.start(channel.attach(m.frame, caller, self._watcher_of))
+
+    def take(self, item: link_pb2.LinkItem) -> None:
+        if (channel := self._channels.get(item.id)) is not None:
+            channel.take(item.frame)
+
+    def close(self, item: link_pb2.LinkItem) -> None:
+        if (channel := self._channels.get(item.id)) is not None:
+            channel.close()
+
+    # --- the link's lease ---
+
+    def confirm(self, item: link_pb2.LinkItem) -> None:
+        self._leader.barrier.wait(partial(self._confirmed, item.id))
+
+    def _confirmed(self, number: int, error: ReplicationError | None) -> None:
+        if error is None and self._leader.admits(self._caller):
+            self._link.send(id=number, confirmed=self._leader.resources.replicator.status().term)
+        else:
+            self._link.close()
+
+    def vouch(self, item: link_pb2.LinkItem) -> None:
+        for session in filter(None, map(self._leader.sessions.get, item.vouch.numbers)):
+            if session.awaited:  # otherwise it has attached since, and answers for itself
+                self._leader.leases.drop_session(session.id)
+
+    # --- watches ---
+
+    def share(self, item: link_pb2.LinkItem) -> None:
+        """Grant shared leases, when no other session holds the inodes exclusively."""
+        m, leases = item.share, self._leader.leases
+        held: list[int] = []
+        with contextlib.suppress(CorruptState):  # the read itself meets the damage
+            held += [
+                ino for one in footprint.find_all(self._leader.resources.store, list(m.inodes)) for ino in leases.covering(one)
+            ]
+        if wanted := leases.grace(m.volume, m.session) or leases.in_the_way(m.session, held):
+            leases.wait(wanted, partial(self.share, item))
+            return
+        watcher = self._watcher_of(m.volume)
+        for ino in m.inodes:
+            self._leader.interest.watch(watcher, ino)
+        is_private = leases.is_late(m.session) or any(leases.holds(m.session, ino) for ino in held)
+        self._link.send(id=item.id, shared=link_pb2.Shared(is_private=is_private))
+
+    def heard(self, item: link_pb2.LinkItem) -> None:
+        m = item.heard
+        for watcher in filter(None, (self._watchers.get(m.volume), self._of_volumes.get(m.volume))):
+            self._leader.acknowledgements.heard_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
+
+    def presume(self, item: link_pb2.LinkItem) -> None:
+        for ino in item.presume.inodes:
+            asyncio.get_running_loop().call_later(LEASE_S, self._leader.open_files.presume(ino, (item.presume.session,)))
+
+    def watch_volumes(self, item: link_pb2.LinkItem) -> None:
+        wanted = set(item.watch_volumes.numbers)
+        for volume in wanted - self._of_volumes.keys():
+            self._of_volumes[volume] = watcher = self._new_watcher(volume)
+            self._leader.interest.watch_everything(watcher)
+        for volume in self._of_volumes.keys() - wanted:
+            self._forget(self._of_volumes.pop(volume))
+
+    def _watcher_of(self, volume: int) -> Stream:
+        if volume not in self._watchers:
+            self._watchers[volume] = self._new_watcher(volume)
+        return self._watchers[volume]
+
+    def _new_watcher(self, volume: int) -> _Watcher:
+        watcher = _Watcher(self._link, volume, next(self._leader.numbers), self._clock)
+        watcher.lease_ends_s = self._lease_ends_s
+        if self._link.is_open:
+            self._leader.interest.join(watcher)
+        return watcher
+
+    def _forget(self, watcher: _Watcher) -> None:
+        self._leader.interest.leave(watcher)
+        self._leader.acknowledgements.leave(watcher)
+
+
+_ITEMS: Final[dict[str, Callable[[_Downlink, link_pb2.LinkItem], None]]] = {
+    "frame": _Downlink.take,
+    "open": _Downlink.open,
+    "close": _Downlink.close,
+    "confirm": _Downlink.confirm,
+    "share": _Downlink.share,
+    "heard": _Downlink.heard,
+    "presume": _Downlink.presume,
+    "watch_volumes": _Downlink.watch_volumes,
+    "vouch": _Downlink.vouch,
+}
+
+
+@lru_cache(maxsize=4096)  # thousands of mounts share one
+def _verified(ca: str, expires_s: int, *roots: bytes) -> Verified:
+    from keelfs.tls.verified import Verified  # slow to import, and a server without TLS does not need it
+
+    return Verified(ca, expires_s, frozenset(roots))
+
+
+class _Channel:
+    """What a connection is for a mount at the leader itself (port/client_port.py). It takes itself out of `channels`."""
+
+    def __init__(self, leader: Downlinks, link: Link, number: int, channels: dict[int, _Channel]) -> None:
+        self._streams = leader.streams
+        self._tasks = leader.tasks
+        self._link = link
+        self._number = number
+        self._channels = channels
+        self._attached: tuple[LiveSession, Stream] | None = None
+        self._held: deque[bytes] = deque()  # frames that wait until there is room
+        self._held_bytes = 0
+        self._is_waiting = False
+        self._flush_due = False
+
+    @property
+    def _is_open(self) -> bool:
+        return self._channels.get(self._number) is self
+
+    async def attach(self, raw: bytes, caller: Caller, watcher_of: Callable[[int], Stream]) -> None:
+        begun = await self._streams.begin(raw, caller, watcher_of)
+        if isinstance(begun, Ending):
+            self._end(begun)
+            return
+        self._attached = _, stream = begun
+        stream.wake = self._wake
+        if self._is_open:
+            self._flush()
+        else:
+            self.close()
+
+    def take(self, raw: bytes) -> None:
+        self._held.append(raw)
+        self._held_bytes += len(raw) + _HELD_FRAME_BYTES
+        self._take_held()
+
+    def _take_held(self) -> None:
+        if self._attached is None:
+            return
+        session, stream = self._attached
+        while self._held and not self._is_waiting:
+            raw = self._held.popleft()
+            self._held_bytes -= len(raw) + _HELD_FRAME_BYTES
+            self._streams.take(session, stream, raw)
+            if self._streams.busy(stream):
+                self._is_waiting = True
+                self._tasks.start(self._until_ready(stream))
+        stream.lane.buffer(self._held_bytes)  # beyond its identity's limit, this ends the stream
+
+    async def _until_ready(self, stream: Stream) -> None:
+        await self._streams.wait_for_capacity(stream)
+        self._is_waiting = False
+        self._take_held()
+
+    def _wake(self) -> None:
+        if not self._flush_due:
+            self._flush_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_due = False
+        if self._attached is None:
+            return
+        _, stream = self._attached
+        for raw in stream.gather():
+            self._link.send(id=self._number, frame=raw)
+        stream.relieve()
+        if stream.ending is not None:
+            self._end(stream.ending)
+
+    def _end(self, ending: Ending) -> None:
+        self._link.send(id=self._number, frame=ending.frame())
+        self.close()
+
+    def close(self) -> None:
+        """An attach continues, because its session may be in the log already."""
+        if self._is_open:
+            del self._channels[self._number]
+        self._held.clear()
+        attached, self._attached = self._attached, None
+        if attached is not None:
+            session, stream = attached
+            stream.drop_unsent()
+            stream.lane.buffer(0)
+            stream.end(GONE)
+            self._streams.leave(session, stream)

@@ -1,0 +1,135 @@
+"""The connection between a proxy and the leader, at either end (protos/link.proto).
+
+All items of one iteration of the event loop share a frame. Both ends always read. The limits of each mount's stream bound what
+is on its way, so a link is only closed if the other end has stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+
+from google.protobuf.message import DecodeError
+
+from keelfs.base.errors import FormatError
+from keelfs.base.log import get_logger
+from keelfs.metaserver.config import split_address
+from keelfs.protocol.client_stream import names_a_node
+from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+
+if TYPE_CHECKING:
+    import ssl
+
+_log = get_logger(__name__)
+
+#: The first frame of a proxy.
+REQUEST: Final = meta_pb2.ClientFrame(link=True).SerializeToString()
+UNSENT_BYTES_MAX: Final = 256 << 20
+_FRAME_BYTES_AIM: Final = 1 << 20
+
+
+class LinkEnd(Protocol):
+    """Receives the events of a link."""
+
+    def frame(self, frame: link_pb2.LinkFrame) -> None: ...
+
+    def closed(self) -> None:
+        """Called once, as the last event."""
+
+
+class Link(asyncio.Protocol):
+    """Call `start` before anything is sent. `on_fatal` gets the receiver's exceptions. Each frame carries `index()`."""
+
+    def __init__(
+        self,
+        on_fatal: Callable[[BaseException], None],
+        index: Callable[[], int] = int,
+        on_gone: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.is_open = False
+        self._on_fatal = on_fatal
+        self._index = index
+        self._on_gone = on_gone
+        self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
+        self._transport: asyncio.Transport  # since `connection_made`
+        self._end: LinkEnd | None = None
+        self._unsent = link_pb2.LinkFrame()
+        self._unsent_bytes = 0
+
+    @classmethod
+    async def connect(cls, address: str, tls: ssl.SSLContext | None, on_fatal: Callable[[BaseException], None]) -> Link:
+        """Ask the node at this client address for a link. If it refuses, the link closes. Raises OSError."""
+        host, port = split_address("advertise-client", address)
+        transport, link = await asyncio.get_running_loop().create_connection(lambda: cls(on_fatal), host, port, ssl=tls)
+        if tls is not None and not names_a_node(transport.get_extra_info("peercert")):
+            link.close()
+            raise ConnectionError("its certificate belongs to the cluster, but not to a node")
+        if link.is_open:
+            transport.write(framed(REQUEST))
+        return link
+
+    def accept(self, transport: asyncio.Transport) -> None:
+        """Take over a connection on which REQUEST has arrived. Pass what has followed it to `data_received`."""
+        transport.set_protocol(self)
+        self._deframer.feed(MAGIC)
+        self.connection_made(transport)
+
+    def start(self, end: LinkEnd) -> None:
+        self._end = end
+
+    def send(self, **item: Any) -> None:
+        """Queue a LinkItem with these fields. It is dropped if the link is closed."""
+        if not self.is_open:
+            return
+        if not self._unsent.items:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unsent_bytes += self._unsent.items.add(**item).ByteSize()
+        if self._unsent_bytes >= _FRAME_BYTES_AIM:
+            self._write()
+
+    def close(self) -> None:
+        """What is queued is lost."""
+        if self.is_open:
+            self.is_open = False
+            self._transport.abort()
+            if self._end is not None:
+                self._end.closed()
+
+    def _flush(self) -> None:
+        if self._unsent.items:
+            self._write()
+        if self.is_open and self._transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+            _log.warning("closing the link to a node that does not read it")
+            self.close()
+
+    def _write(self) -> None:
+        frame, self._unsent, self._unsent_bytes = self._unsent, link_pb2.LinkFrame(), 0
+        frame.index = self._index()
+        if self.is_open and not self._transport.is_closing():
+            self._transport.write(framed(frame.SerializeToString()))
+
+    # asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport, self.is_open = cast("asyncio.Transport", transport), True
+        self._transport.write(MAGIC)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            frames = [link_pb2.LinkFrame.FromString(raw) for raw in self._deframer.feed(data)]
+        except (FormatError, DecodeError) as error:
+            _log.warning("closing the link to a node, because its frames cannot be read", reason=str(error))
+            self.close()
+            return
+        try:
+            for frame in frames:
+                if self.is_open and self._end is not None:
+                    self._end.frame(frame)
+        except Exception as error:
+            self._on_fatal(error)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._on_gone()
+        self.close()

@@ -1,0 +1,253 @@
+"""One mount at a proxy, and its channel to the leader.
+
+    mount --frame--> hear, pass_on --+--> answered here: reads, renewals, acknowledgements
+                                     +--> the leader: changes, opens, locks, exclusive leases, sums
+
+As at a mirror, the session belongs to the leader, and nothing is kept here that the mount could not send again. When the link
+closes, the session is *cut off*: the mount keeps its stream and its caches, and its reads go on with the next link. For
+anything else it must attach again, which it does on the same connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from keelfs.core import footprint
+from keelfs.core.errors import CorruptState
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.proxy.shared_leases import READS, is_in_snapshot, subject
+from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
+from keelfs.metaserver.serving.renewals import Renewals
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.endings import DETACHED, Ending
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
+from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos.meta_pb2 import End
+
+ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has another leader; resume the session", stays=True)
+
+#: Answered here too, for the inodes of a mounted snapshot.
+_OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "read_block"}
+#: Their answers may be cached.
+_SHOWING: Final = READS | {"open", "resolve"}
+_LEASING: Final = frozenset(("mkdir", "acquire_lease"))
+#: A proxy passes on about this many reports a second. The next one of a mount has what a skipped one had.
+_REPORTS_PER_S: Final = 100
+_HEARTBEATS_PER_TTL: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Proxy:
+    """What the sessions of a proxy share. `count`: how many they are."""
+
+    txn: ReadTxn
+    link: CurrentLink
+    renewals: Renewals
+    interest: CacheInterest
+    open_files: OpenFiles
+    clock: Callable[[], float]
+    count: Callable[[], int]
+
+
+class Channel:
+    """Implements ChannelEnd. `first` gets the leader's answer to the attach, or None if the link closes. Later events wait for
+    `start`."""
+
+    def __init__(self, uplink: Uplink, opening: link_pb2.Open) -> None:
+        self.first: Final[asyncio.Future[meta_pb2.ServerFrame | None]] = asyncio.get_running_loop().create_future()
+        self.uplink: Final = uplink
+        self._early: list[meta_pb2.ServerFrame] = []
+        self._session: ProxiedSession | None = None
+        self._number = uplink.open(self, opening)
+
+    def start(self, session: ProxiedSession) -> None:
+        self._session = session
+        while self._early:
+            session.frame(self._early.pop(0))
+
+    def send(self, frame: meta_pb2.ClientFrame) -> None:
+        self.uplink.link.send(id=self._number, frame=frame.SerializeToString())
+
+    def close(self) -> None:
+        self.uplink.close_channel(self._number)
+
+    def frame(self, frame: meta_pb2.ServerFrame) -> None:
+        if self._session is not None:
+            self._session.frame(frame)
+        elif self.first.done():
+            self._early.append(frame)
+        else:
+            self.first.set_result(frame)
+
+    def cut_off(self) -> None:
+        if not self.first.done():
+            self.first.set_result(None)
+
+
+class ProxiedSession:
+    """Implements session.forwarding.Forwarded. Without a `channel`, it is cut off from the start."""
+
+    barrier = None
+
+    def __init__(self, proxy: Proxy, session: LiveSession, channel: Channel | None, attached: meta_pb2.Attached | None) -> None:
+        self.session: Final = session
+        self.stream: Stream | None = None
+        #: The mount may hold directories, or has not told the leader yet that its old caches are gone. So it renews there.
+        self.may_lease = attached is not None and not attached.snapshot
+        self._proxy = proxy
+        self._channel = channel
+        self._attached = attached
+        self._unanswered: dict[int, tuple[int, bool]] = {}  # by id: the request's bytes, and whether it is one of _SHOWING
+        self._presumed: set[int] = set()  # as the leader was last told
+        self._report = b""
+        self._reported_s = -math.inf
+        self._sent_s = proxy.clock()
+        self._heartbeat_s = attached.ttl_ms / 1000 / _HEARTBEATS_PER_TTL if attached is not None else math.inf
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._channel is None or not self._channel.uplink.link.is_open
+
+    @property
+    def needs_leader(self) -> bool:
+        """Whether the mount or the leader waits for the other."""
+        return self.may_lease or bool(self._unanswered)
+
+    def amend(self, attached: meta_pb2.Attached) -> None:
+        if self._attached is not None:
+            own = meta_pb2.Attached(cached_opens=attached.cached_opens, renews=attached.renews, uncached=attached.uncached)
+            attached.CopyFrom(self._attached)
+            attached.cached_opens, attached.renews, attached.uncached = own.cached_opens, own.renews, own.uncached
+        attached.proxied = True
+
+    def join(self, stream: Stream) -> None:
+        self.stream = stream
+        if self._channel is not None:
+            self._channel.start(self)
+            if self.is_cut_off:  # a newer link has not taken account of this session
+                stream.end(ATTACH_AGAIN)
+
+    def leave(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+        if self.stream is not None:
+            self.stream.lane.resume(lambda: None, sum([size for size, _ in self._unanswered.values()]))
+        self._unanswered.clear()
+
+    # --- to the leader ---
+
+    def hear(self, frame: meta_pb2.ClientFrame) -> None:
+        proxy, now_s = self._proxy, self.session.heard_s
+        if frame.holds_follow and (uplink := proxy.link.get()) is not None:
+            before, self._presumed = self._presumed, proxy.open_files.presumed(self.session.id)
+            uplink.link.send(presume=link_pb2.Presume(session=self.session.id, inodes=self._presumed - before))
+        if frame.report:
+            self._report = frame.report
+        is_report_due = bool(frame.report) and now_s >= self._reported_s + proxy.count() / _REPORTS_PER_S
+        if is_report_due or now_s >= self._sent_s + self._heartbeat_s:
+            self._send(meta_pb2.ClientFrame(report=self._report))
+
+    def renew(self, stream: Stream) -> bool:
+        if stream.snapshot:
+            return False
+        if self.may_lease:
+            self._send(meta_pb2.ClientFrame(renew=True))
+        else:
+            self._proxy.renewals.ask(stream)
+        return True
+
+    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[wire.Received]) -> list[wire.Received]:
+        stream, here, there = self.stream, [], []
+        assert stream is not None
+        for received in requests:
+            request, raw = received
+            kind = request.WhichOneof("op") or ""
+            if self._is_for_here(stream, request, kind):
+                here.append(received)
+            else:
+                self._expect(stream, request, kind, len(raw))
+                there.append(raw)
+        released = () if stream.snapshot else frame.released
+        if there or released or frame.opened or frame.returned or frame.detach:
+            passed = meta_pb2.ClientFrame(requests=there, released=released, opened=frame.opened, returned=frame.returned)
+            passed.detach, passed.report = frame.detach, self._report if frame.detach else b""
+            self._send(passed)
+        if self.is_cut_off and frame.detach:
+            stream.end(DETACHED)  # the session expires
+        elif self.is_cut_off and there and self._proxy.link.get() is not None:
+            stream.end(ATTACH_AGAIN)
+        return here
+
+    def _is_for_here(self, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
+        if stream.snapshot and kind in _OF_SNAPSHOTS and is_in_snapshot(stream, subject(kind, getattr(request, kind))):
+            return True
+        if kind == "lookup":
+            return not request.lookup.hold
+        if kind not in READS:
+            return not kind or (kind == "probe_store" and bool(stream.snapshot))
+        if kind == "getxattr" and request.getxattr.name.startswith(b"keel."):
+            return False
+        # Only the leader knows which files outside its subtree the session has open.
+        return kind == "readdir" or stream.guard is None or stream.guard.allows(request, kind)
+
+    def _expect(self, stream: Stream, request: meta_pb2.Request, kind: str, size: int) -> None:
+        if request.id in self._unanswered:
+            raise wire.FrameError(f"two unanswered requests have the id {request.id}")
+        self._unanswered[request.id] = size, kind in _SHOWING
+        stream.in_flight += 1
+        stream.lane.hold(size)
+        self.may_lease |= kind in _LEASING
+        if kind == "lookup" and (stream.guard is None or stream.guard.allows(request, kind)):
+            self._proxy.interest.watch(stream, request.lookup.parent)
+
+    def _send(self, frame: meta_pb2.ClientFrame) -> None:
+        self._sent_s, frame.acked_seq = self.session.heard_s, self.session.acked_seq
+        if frame.report:
+            self._report, self._reported_s = b"", self._sent_s
+        if self._channel is not None:
+            self._channel.send(frame)
+
+    # --- from the leader ---
+
+    def frame(self, frame: meta_pb2.ServerFrame) -> None:
+        stream = self.stream
+        if stream is None or stream.ending is not None:
+            return
+        if frame.HasField("end"):
+            stream.end(Ending.of(frame.end))
+            return
+        if frame.holds_nothing and not self._unanswered:
+            self.may_lease = False
+        freed = 0
+        for response in frame.responses:
+            size, shows = self._unanswered.pop(response.id, (0, False))
+            freed += size
+            stream.in_flight -= 1
+            if shows and response.attr:
+                self._watch(stream, response.attr)
+            stream.frame.responses.append(response)
+            stream.account(response.ByteSize())
+        stream.frame.notifications.extend(frame.notifications)
+        stream.frame.now_ns = frame.now_ns
+        stream.frame.renewed |= frame.renewed
+        stream.wake()
+        if freed:
+            stream.lane.resume(lambda: None, freed)
+
+    def _watch(self, stream: Stream, attr: bytes) -> None:
+        """The mount may cache an inode that the leader has shown it. The state here may be newer already."""
+        ino, inode = int.from_bytes(attr[:8], "little"), None
+        with contextlib.suppress(CorruptState):
+            inode = footprint.find(self._proxy.txn, ino)
+        if inode is not None:
+            self._proxy.interest.saw(stream, inode)
+        if inode is None or wire.encode_attr(inode) != attr:
+            stream.notify_inode(ino, True)

@@ -1,0 +1,258 @@
+"""All mounts of a proxy, and its link to whichever node leads.
+
+A new leader knows nothing of the mounts' caches, and holds back every request until their sessions are accounted for. With
+thousands of mounts that must not take an attach each. So the proxy
+
+1. has every change in their volumes wait for it, which replaces the watches that the old leader had;
+2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
+3. has the other mounts attach again at once, and these at a steady pace;
+4. ends the first measure when the last of their old caches is gone.
+
+Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.log import get_logger
+from keelfs.core import footprint, reads
+from keelfs.core.access.grant import components
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Ino, Session
+from keelfs.core.snapshots import namespace
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
+from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.proxy.proxied_session import ATTACH_AGAIN, Channel, ProxiedSession, Proxy
+from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
+from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.renewals import Renewals
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.session.endings import REPLACED, Ending
+from keelfs.metaserver.session.forwarding import Forwarded
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
+from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.answers import settle
+from keelfs.raft.consensus.notices import Notices
+from keelfs.raft.errors import Stopped
+from keelfs.raft.membership import Member
+
+if TYPE_CHECKING:
+    import ssl
+
+_log = get_logger(__name__)
+
+_LOOK_S: Final = 0.05
+#: After a failover, the mounts that wait for nothing attach again within this part of their time to live.
+_RETURN_PART: Final = 1 / 3
+_RETURNS_PER_S_MIN: Final = 20
+_LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
+_NO_LEADER: Final = Ending(End.UNAVAILABLE, "no-quorum", "this node reaches no leader; try again, here or at another node")
+
+
+class ProxiedSessions:
+    """Implements session.forwarding.Forwarding. `run` lasts until it is cancelled. `local`: the sessions of this node."""
+
+    def __init__(
+        self,
+        resources: ServerResources,
+        txn: namespace.WithSnapshots,
+        link: CurrentLink,
+        leader: Callable[[], Member | None],
+        local: Sessions,
+        interest: CacheInterest,
+        acknowledgements: Acknowledgements,
+        open_files: OpenFiles,
+    ) -> None:
+        self._resources = resources
+        self._txn = txn
+        self._link = link
+        self._leader = leader
+        self._local = local
+        self._acknowledgements = acknowledgements
+        self._sessions: dict[int, ProxiedSession] = {}
+        self._returning: dict[int, ProxiedSession] = {}  # those that are cut off, and wait for their turn to attach again
+        self._term = 0  # of the last link
+        self._notices = Notices(resources.clock)
+        self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
+        renewals = Renewals(self._confirmations, lambda error: _NO_LEADER)
+        self._proxy = Proxy(txn, link, renewals, interest, open_files, resources.clock, self._sessions.__len__)
+
+    # --- mounts ---
+
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> ProxiedSession | None:
+        if attach.session >= FIRST_SESSION:
+            return None
+        if (uplink := await self._linked()) is None:
+            return self._without_leader(attach, permit)
+        channel = Channel(uplink, _opening(attach, connected))
+        try:
+            first = await channel.first
+            if first is None or first.HasField("end"):
+                raise AttachRefused(_NO_LEADER if first is None else Ending.of(first.end))
+        except BaseException:
+            channel.close()
+            raise
+        m = first.attached
+        record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
+        return self._add(record, channel, m)
+
+    async def _linked(self) -> Uplink | None:
+        if self._link.get() is None and self._leader() is not None:
+            linked: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._link.wait(partial(settle, linked, None))
+            await asyncio.wait([linked], timeout=_LINK_S)
+        return self._link.get()
+
+    def _without_leader(self, attach: meta_pb2.Attach, permit: Permit) -> ProxiedSession | None:
+        if not attach.session and namespace.NAME in components(attach.subdir):
+            return None
+        record = reads.session(self._txn, attach.session) if attach.session else None
+        if record is None or self._txn.may_be_live(record.root) or not hmac.compare_digest(record.secret, attach.secret):
+            raise AttachRefused(_NO_LEADER)
+        root = footprint.find(self._txn, record.root)
+        if record.identity != permit.caller.identity or root is None or not permit.subtree.contains(root):
+            raise AttachRefused(_NO_LEADER)
+        self._returning[record.session] = proxied = self._add(record, None, None)
+        return proxied
+
+    def _add(self, record: Session, channel: Channel | None, attached: meta_pb2.Attached | None) -> ProxiedSession:
+        if (old := self._sessions.get(record.session)) is not None and old.stream is not None:
+            old.stream.end(REPLACED)
+        session = LiveSession(record, self._resources.clock(), awaited=False)
+        self._sessions[session.id] = proxied = ProxiedSession(self._proxy, session, channel, attached)
+        return proxied
+
+    def stands_in(self, session: LiveSession) -> None:
+        if self._txn.may_be_live(session.root):  # an ordinary directory with that name
+            raise AttachRefused(_NO_LEADER)
+
+    def left(self, forwarded: Forwarded) -> None:
+        number = forwarded.session.id
+        forwarded.leave()
+        for table in (self._sessions, self._returning):
+            if table.get(number) is forwarded:
+                del table[number]
+        if number not in self._sessions:
+            self._proxy.open_files.drop_session(number)
+
+    # --- the link ---
+
+    async def run(self) -> None:
+        try:
+            while True:
+                if (leader := self._leader()) is not None:
+                    await self._follow(leader)
+                await asyncio.sleep(_LOOK_S)
+        finally:
+            self._confirmations.close(Stopped("this node has stopped serving mounts"))
+
+    async def _follow(self, leader: Member) -> None:
+        """Keep a link to this node for as long as it leads."""
+        try:
+            async with asyncio.timeout(TRUSTED_S):
+                link = await Link.connect(leader.client, self._tls(), self._resources.on_fatal)
+        except OSError as error:  # TimeoutError and ssl.SSLError are
+            if self._notices.due("link", leader.name):
+                why = str(error) or "no answer"
+                _log.warning("the leader's client port cannot be reached, so this node serves only snapshots", why=why)
+            return
+        try:
+            await self._keep(Uplink(self._resources, link, self._on_awaited), leader)
+        finally:
+            link.close()
+
+    async def _keep(self, uplink: Uplink, leader: Member) -> None:
+        clock = self._resources.clock
+        volumes = {one.session.volume for one in self._sessions.values()}
+        uplink.link.send(watch_volumes=link_pb2.Numbers(numbers=volumes))
+        uplink.confirm(lambda item: self._on_linked(uplink) if item is not None else None)
+        per_s = max(len(self._sessions) / (self._local.ttl_s * _RETURN_PART), _RETURNS_PER_S_MIN)
+        returned_s = covered_until_s = clock()
+        while uplink.is_trusted() and self._leader() in (leader, None):
+            uplink.renew_if_due()
+            if not uplink.term or self._returning:
+                covered_until_s = clock() + LEASE_S
+            elif volumes and clock() >= covered_until_s:
+                volumes.clear()
+                uplink.link.send(watch_volumes=link_pb2.Numbers())
+            if uplink.term and (count := int((clock() - returned_s) * per_s)):
+                returned_s = clock()
+                await self._return(count)
+            await asyncio.sleep(_LOOK_S)
+
+    def _tls(self) -> ssl.SSLContext | None:
+        if self._resources.config.tls is None:
+            return None
+        from keelfs.tls.contexts import contexts_of
+
+        return contexts_of(self._resources.config.tls).client()
+
+    def _on_linked(self, uplink: Uplink) -> None:
+        """The state here has everything that the leader had. A leader that was there before has ended the sessions' streams."""
+        is_new, self._term = uplink.term != self._term, uplink.term
+        self._returning = {number: one for number, one in self._sessions.items() if one.stream is not None}
+        for number, one in self._returning.items():
+            assert one.stream is not None
+            if is_new and not one.needs_leader and one.stream.acknowledges:
+                # The mount may have left this node unnoticed, and got exclusive leases elsewhere.
+                self._acknowledgements.ping(one.stream, partial(self._vouch, uplink, number, one))
+            else:
+                one.stream.end(ATTACH_AGAIN)
+        self._link.set(uplink)
+
+    def _vouch(self, uplink: Uplink, number: int, proxied: ProxiedSession) -> None:
+        if proxied.stream is not None and proxied.stream.ending is None:
+            uplink.link.send(vouch=link_pb2.Numbers(numbers=[number]))
+
+    async def _return(self, count: int) -> None:
+        """Have so many of the mounts attach that the leader does not know."""
+        for proxied in list(itertools.islice(self._returning.values(), count)):
+            if proxied.stream is not None:
+                proxied.stream.end(ATTACH_AGAIN)
+        for session in list(itertools.islice(self._local, count)):
+            await self._local.close(session, expired=True)
+
+    def _on_awaited(self, uplink: Uplink, change: link_pb2.Change) -> None:
+        """Answer when no mount here shows the state before the change."""
+
+        def heard(holds_follow: bool) -> None:
+            answer = link_pb2.Change(volume=change.volume, session=change.session, seq=change.seq, holds_follow=holds_follow)
+            uplink.link.send(heard=answer)
+
+        if not change.evicted:
+            self._acknowledgements.answer(change.session, change.seq, partial(heard, False))
+            return
+        for ino in change.evicted:
+            uplink.shared.pop(ino, None)
+        directory = None
+        with contextlib.suppress(CorruptState):
+            files = footprint.find_all(self._txn, change.evicted[1:])
+            directory = footprint.find(self._txn, change.evicted[0])
+        if directory is None:
+            heard(True)  # the leader refuses the lease then
+        else:
+            self._proxy.interest.evict(change.session, directory, files, heard)
+
+
+def _opening(attach: meta_pb2.Attach, connected: Caller) -> link_pb2.Open:
+    """The leader checks the mount's token and grant itself."""
+    frame = meta_pb2.ClientFrame(attach=attach).SerializeToString()
+    made = link_pb2.Open(frame=frame, identity=connected.identity, address=connected.address)
+    made.expires_s, made.insecure = connected.expires_s, connected.insecure
+    if (shown := connected.certificate) is not None:
+        made.certificate.CopyFrom(link_pb2.Certificate(ca=shown.ca, expires_s=shown.expires_s, roots=shown.roots))
+    return made

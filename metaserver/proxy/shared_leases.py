@@ -1,0 +1,93 @@
+"""Decides when a proxy may answer a read from its own state (invariant L9).
+
+The proxy needs a shared lease on the inode: on a directory itself, and for a file on its directory, unless it has several
+names. Before the leader grants it, it recalls an exclusive lease of another session. From then on, every change of the inode
+waits until the proxy has applied it. The lease ends with the link, or when a mount gets the directory exclusively.
+
+A snapshot never changes, so its mounts need no lease.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from keelfs.core import footprint, reads
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Inode
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.namespace import INO_BITS
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos import link_pb2, meta_pb2
+
+#: The reads that depend only on the inode that they name, and on its entries.
+READS: Final = frozenset(
+    ("lookup", "getattr", "readlink", "readdir", "read_slices", "read_digests", "getxattr", "listxattr", "access")
+)
+#: Beyond this, the proxy forgets its leases, and asks for those that it still needs.
+LEASES_MAX: Final = 1 << 18
+
+
+def subject(kind: str, message: Any) -> int:
+    """The inode that a read names; 0 if there is none."""
+    number: int = message.parent if kind == "lookup" else getattr(message, "from" if kind == "resolve" else "ino", 0)
+    return number
+
+
+def is_in_snapshot(stream: Stream, ino: int) -> bool:
+    """Whether the inode belongs to the snapshot that the stream has mounted."""
+    return bool(stream.snapshot) and ino >> INO_BITS == catalog.slot_of(stream.snapshot)
+
+
+def _leased_as(inode: Inode) -> int:
+    return inode.ino if inode.is_dir else inode.parent or inode.ino
+
+
+class SharedLeases:
+    """Implements serving.queries.Obstacles."""
+
+    def __init__(self, txn: ReadTxn, link: CurrentLink) -> None:
+        self._txn = txn
+        self._link = link
+
+    def concerns(self, stream: Stream) -> bool:
+        return True
+
+    def defers(
+        self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
+    ) -> bool:
+        if kind not in READS or is_in_snapshot(stream, ino := subject(kind, message := getattr(request, kind))):
+            return False
+        if (uplink := self._link.get()) is None:
+            self._link.wait(partial(again, reported))
+            return True
+        shared, allowed = uplink.shared, (0, stream.session)
+        shown, is_unknown = [], False
+        with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
+            if shared.get(ino) not in allowed:
+                shown += footprint.find_all(self._txn, [ino])
+                is_unknown = not shown and not reported  # gone, or newer than the state here: any answer of the leader tells
+            if kind == "lookup":
+                shown.append(reads.lookup(self._txn, ino, message.name))
+        missing = [at for one in shown if one.volume == stream.volume and shared.get(at := _leased_as(one)) not in allowed]
+        if not missing and not is_unknown:
+            return False
+        asked = link_pb2.Share(volume=stream.volume, session=stream.session, inodes=missing)
+        uplink.ask(partial(_granted, uplink, asked, again), share=asked)
+        return True
+
+    def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
+        shared, allowed = (uplink.shared if (uplink := self._link.get()) else {}), (0, stream.session)
+        return frozenset([ino for ino in inodes if shared.get(ino) not in allowed and not is_in_snapshot(stream, ino)])
+
+
+def _granted(uplink: Uplink, asked: link_pb2.Share, again: Callable[[bool], None], item: link_pb2.LinkItem | None) -> None:
+    if item is not None:
+        if len(uplink.shared) >= LEASES_MAX:
+            uplink.shared.clear()
+        uplink.shared.update(dict.fromkeys(asked.inodes, asked.session if item.shared.is_private else 0))
+    again(item is not None)

@@ -1,0 +1,164 @@
+"""A proxy's end of its link to one leadership.
+
+A frame of the leader waits until the state here has reached the leader's. So by the time a mount gets an answer or a renewal,
+it has been sent the invalidations of all earlier changes. The link is trusted for as long as a mount trusts its stream.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol
+
+from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos.lease_times import TRUSTED_S
+from keelfs.raft.errors import ReplicationError
+
+#: Gets the leader's answer, or None if the link has closed.
+Answered = Callable[[link_pb2.LinkItem | None], None]
+
+_RENEW_S: Final = 1.0
+_HELD_BYTES_MAX: Final = 64 << 20
+
+
+class ChannelEnd(Protocol):
+    """Receives what the leader sends on a channel."""
+
+    def frame(self, frame: meta_pb2.ServerFrame) -> None: ...
+
+    def cut_off(self) -> None:
+        """The link has closed."""
+
+
+class Uplink:
+    """Implements LinkEnd. `awaited` gets the changes that wait for this proxy."""
+
+    def __init__(self, resources: ServerResources, link: Link, awaited: Callable[[Uplink, link_pb2.Change], None]) -> None:
+        self.link: Final = link
+        self.term = 0  # of the leader; 0 until it has confirmed that it leads
+        #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.
+        self.shared: Final[dict[int, int]] = {}
+        self._store = resources.store
+        self._clock = resources.clock
+        self._awaited = awaited
+        self._log = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=TRUSTED_S)
+        self._numbers = itertools.count(1)
+        self._channels: dict[int, ChannelEnd] = {}
+        self._asked: dict[int, Answered] = {}
+        self._held: deque[link_pb2.LinkFrame] = deque()
+        self._held_bytes = 0
+        self._is_fetching = False
+        self._renewed_s = self._asked_s = self._clock()
+        link.start(self)
+
+    def is_trusted(self) -> bool:
+        """Whether the leader still waits for this proxy. Closes the link if that is not certain any more."""
+        if self._clock() >= self._renewed_s + TRUSTED_S:
+            self.link.close()
+        return self.link.is_open
+
+    def ask(self, answered: Answered, **item: Any) -> None:
+        """Send a question. The link must be open."""
+        self._asked[number := next(self._numbers)] = answered
+        self.link.send(id=number, **item)
+
+    def confirm(self, answered: Answered = lambda item: None) -> None:
+        """Renew the link's lease."""
+        self._asked_s = self._clock()
+        self.ask(partial(self._confirmed, self._asked_s, answered), confirm=link_pb2.Empty())
+
+    def renew_if_due(self) -> None:
+        if self._clock() >= self._asked_s + _RENEW_S:
+            self.confirm()
+
+    def _confirmed(self, asked_s: float, answered: Answered, item: link_pb2.LinkItem | None) -> None:
+        if item is not None:
+            self._renewed_s, self.term = max(self._renewed_s, asked_s), item.confirmed
+        answered(item)
+
+    def open(self, end: ChannelEnd, opening: link_pb2.Open) -> int:
+        """Open a channel, and return its number. The link must be open."""
+        self._channels[number := next(self._numbers)] = end
+        self.link.send(id=number, open=opening)
+        return number
+
+    def close_channel(self, number: int) -> None:
+        if self._channels.pop(number, None) is not None:
+            self.link.send(id=number, close=link_pb2.Empty())
+
+    # --- LinkEnd ---
+
+    def frame(self, frame: link_pb2.LinkFrame) -> None:
+        self._held.append(frame)
+        self._held_bytes += frame.ByteSize()
+        self._deliver()
+        if self._held_bytes > _HELD_BYTES_MAX:
+            self.link.close()
+
+    def closed(self) -> None:
+        self.shared.clear()
+        self._held.clear()
+        self._log.close(ReplicationError("the link is closed"))
+        channels, self._channels, asked, self._asked = self._channels, {}, self._asked, {}
+        for end in channels.values():
+            end.cut_off()
+        for answered in asked.values():
+            answered(None)
+
+    def _deliver(self) -> None:
+        while self._held and self._held[0].index <= self._store.index_applied:
+            frame = self._held.popleft()
+            self._held_bytes -= frame.ByteSize()
+            for item in frame.items:
+                self._take(item)
+        if self._held and not self._is_fetching:  # followers would learn of a commit only with the next batch
+            self._is_fetching = True
+            self._log.wait(self._fetched)
+
+    def _fetched(self, error: ReplicationError | None) -> None:
+        self._is_fetching = False
+        if error is None:
+            self._deliver()
+        else:
+            self.link.close()
+
+    def _take(self, item: link_pb2.LinkItem) -> None:
+        if item.HasField("frame"):
+            if (end := self._channels.get(item.id)) is not None:
+                end.frame(meta_pb2.ServerFrame.FromString(item.frame))
+        elif item.HasField("awaited"):
+            self._awaited(self, item.awaited)
+        elif (answered := self._asked.pop(item.id, None)) is not None:
+            answered(item)
+
+
+class CurrentLink:
+    """The link to whichever node leads, and the work that waits for one."""
+
+    def __init__(self) -> None:
+        self._uplink: Uplink | None = None
+        self._waiting: list[Callable[[], None]] = []
+
+    def get(self) -> Uplink | None:
+        return self._uplink if self._uplink is not None and self._uplink.is_trusted() else None
+
+    def set(self, uplink: Uplink) -> None:
+        self._uplink, waiting, self._waiting = uplink, self._waiting, []
+        for then in waiting:
+            then()
+
+    def wait(self, then: Callable[[], None]) -> None:
+        """Call `then` when there is a new link."""
+        self._waiting.append(then)
+
+    def confirm(self, done: Callable[[object], None]) -> None:
+        """Like Replicator.confirm, but it outlasts a failover."""
+        if (uplink := self.get()) is None:
+            self.wait(partial(self.confirm, done))
+        else:
+            uplink.confirm(lambda item: self.confirm(done) if item is None else done(None))

@@ -1,0 +1,57 @@
+"""What a node needs to serve a mount whose session is elsewhere: at a mirror's source (mirror/), or at the leader (proxy/)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol.wire import Received
+from keelfs.protos import meta_pb2
+
+
+class Forwarded(Protocol):
+    """One such mount, for the life of its stream here."""
+
+    @property
+    def session(self) -> LiveSession: ...
+
+    @property
+    def barrier(self) -> Callable[[Reached], None] | None:
+        """What its reads wait for, in place of this node's barrier."""
+
+    def amend(self, attached: meta_pb2.Attached) -> None:
+        """Put in what the session's owner has said."""
+
+    def join(self, stream: Stream) -> None:
+        """Set the mount's stream, and start forwarding."""
+
+    def hear(self, frame: meta_pb2.ClientFrame) -> None:
+        """A frame has arrived. This does not wait for the turn of its identity."""
+
+    def renew(self, stream: Stream) -> bool:
+        """The mount asks for a renewal. False: this node grants it by itself."""
+
+    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[Received]) -> list[Received]:
+        """Forward the owner's part of a frame with these requests. Returns the requests to answer here. Raises FrameError."""
+
+    def leave(self) -> None:
+        """Stop forwarding. The session continues until it expires."""
+
+
+class Forwarding(Protocol):
+    """All such mounts of a node."""
+
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> Forwarded | None:
+        """`connected`: the caller without its token. None: the mount gets, or has, a session of this node. Raises
+        AttachRefused."""
+
+    def stands_in(self, session: LiveSession) -> None:
+        """A session of this node was opened, because the owner is away. Raises AttachRefused."""
+
+    def left(self, forwarded: Forwarded) -> None:
+        """The mount's stream has ended."""

@@ -1,0 +1,349 @@
+"""Mounts at nodes that do not lead: real servers, replicators and certificates, and clients that send single frames."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from stream_peer import DEADLINE_S, Peer, ino_of
+from test_server_real_cluster import Node, grown
+
+from keelfs.metaserver.proxy import link
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, framed
+from keelfs.tls.certificates import make_client
+from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+class Mount(Peer):
+    """Renews its lease, acknowledges invalidations and returns directories, unless it is frozen."""
+
+    frozen = False
+    holds_follow = False
+    renewals = 0
+
+    def frame(self, frame: pb.ServerFrame) -> None:
+        super().frame(frame)
+        self.renewals += frame.renewed
+        recalled = [note.recall.ino for note in frame.notifications if note.HasField("recall")]
+        self.owed = pb.ClientFrame(heard=frame.notice, returned=recalled, holds_follow=self.holds_follow and frame.notice > 0)
+        if (frame.notice or recalled) and not self.frozen:
+            self.thaw()
+
+    def thaw(self) -> None:
+        self.frozen = False
+        self._stream.write(self.owed.SerializeToString())
+
+    async def renew(self) -> None:
+        before = self.renewals
+        await self.send(pb.ClientFrame(renew=True))
+        await self.until(lambda: self.renewals > before)
+
+    async def mkdir(self, name: bytes, parent: int = 0) -> int:
+        return ino_of(await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755)))
+
+    def told(self, what: str) -> list[Any]:
+        return [getattr(note, what) for note in self.notes if note.HasField(what)]
+
+
+class Site:
+    """A cluster, and a volume of one test."""
+
+    def __init__(self, nodes: list[Node], volume: str) -> None:
+        self.nodes, self.volume = nodes, volume
+
+    @property
+    def leader(self) -> Node:
+        return next(node for node in self.nodes if node.leads)
+
+    @property
+    def followers(self) -> list[Node]:
+        return [node for node in self.nodes if node.server is not None and not node.leads]
+
+    async def mount(self, node: Node, **attach: Any) -> Mount:
+        async def attached() -> Mount | None:  # the node may not have the volume yet, or no link
+            try:
+                return await node.harness.stranger(Mount).attach(self.volume, acknowledges=True, any_node=True, **attach)
+            except Disconnected as refused:
+                assert refused.end is None or refused.end.reason == "not-leader"
+                return None
+
+        return await until(attached, "an attach")
+
+    @property
+    def unfinished(self) -> int:
+        return self.leader.server.leader_state.tables.acknowledgements.unfinished
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[Node]]:
+    async with grown(tmp_path_factory.mktemp("proxies")) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def site(nodes: list[Node], request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+    await until(lambda: any(node.leads for node in nodes), "a leader")
+    made = Site(nodes, f"v{abs(hash(request.node.name))}")
+    await made.leader.harness.make_volume(made.volume)
+    yield made
+    for node in nodes:
+        await node.harness.close_peers()
+
+
+def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The kinds of the items that the leader gets from now on, except renewals."""
+    from keelfs.metaserver.proxy import downlink
+
+    kinds: list[str] = []
+    for kind, handle in downlink._ITEMS.items():  # noqa: SLF001
+        if kind != "confirm":
+            monkeypatch.setitem(
+                downlink._ITEMS, kind, lambda *given, kind=kind, handle=handle: (kinds.append(kind), handle(*given))
+            )  # noqa: SLF001
+    return kinds
+
+
+async def test_a_follower_sends_other_clients_to_the_leader(site: Site) -> None:
+    with pytest.raises(Disconnected) as refused:
+        await site.followers[0].harness.stranger().attach(site.volume, acknowledges=True)
+    assert (refused.value.end.reason, refused.value.end.leader) == ("not-leader", site.leader.listen)
+
+
+async def test_reads_and_renewals_cost_the_leader_one_lease_for_a_directory(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = [await site.mount(site.followers[0]) for _ in range(2)]
+    assert (first.attached.proxied, first.attached.leader) == (True, site.leader.listen)
+    made = [ino_of(await first.create(b"f%d" % at)) for at in range(5)]
+    for one in (first, second):
+        await one.renew()
+    kinds = leader_answers(site, monkeypatch)
+    for one in (first, second):
+        assert [ino_of(await one.lookup(b"f%d" % at)) for at in range(5)] == made
+        await one.renew()
+    assert [kind for kind in kinds if kind != "close"] == ["share"]
+
+
+@pytest.mark.parametrize("where", ["leader", "same proxy", "other proxy"])
+async def test_a_change_is_answered_when_the_mounts_of_a_proxy_have_dropped_the_old_state(site: Site, where: str) -> None:
+    """L9."""
+    reader = await site.mount(site.followers[0])
+    author = await site.mount({"leader": site.leader, "same proxy": site.followers[0], "other proxy": site.followers[1]}[where])
+    assert (await reader.lookup(b"f")).errno
+    reader.frozen = True
+    making = asyncio.create_task(author.create(b"f"))
+    await reader.until(lambda: reader.told("inval_entry"))
+    await author.read(statfs=pb.StatFs(ino=author.root))  # an answer that was due would have come before this one
+    assert not making.done()
+    reader.thaw()
+    assert ino_of(await making) == ino_of(await reader.lookup(b"f"))
+
+
+async def test_a_slow_mount_delays_only_the_changes_of_what_it_has_cached(site: Site) -> None:
+    author, slow, quick = await site.mount(site.leader), *[await site.mount(site.followers[0]) for _ in range(2)]
+    one, other = await author.mkdir(b"one"), await author.mkdir(b"other")
+    await slow.lookup(b"f", one), await quick.lookup(b"f", other)
+    slow.frozen = True
+    delayed = asyncio.create_task(author.create(b"f", one))
+    await slow.until(lambda: slow.told("inval_entry"))
+    ino_of(await author.create(b"f", other))
+    assert not delayed.done()
+    slow.thaw()
+    ino_of(await delayed)
+
+
+@pytest.mark.parametrize("where", ["leader", "same proxy"])
+async def test_a_read_at_a_proxy_recalls_an_exclusive_lease_of_another_mount(site: Site, where: str) -> None:
+    reader = await site.mount(site.followers[0])
+    holder = await site.mount(site.leader if where == "leader" else site.followers[0], leases=True)
+    leased = await holder.mkdir(b"leased")
+    assert (await holder.lookup(b"f", leased)).errno
+    listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
+    assert [(one.name, one.attr) for one in listing.entries] == [(b"leased", b"")]
+    assert not holder.told("recall")
+    await reader.lookup(b"leased")
+    assert [one.ino for one in holder.told("recall")] == [leased]
+
+    assert (await holder.read(acquire_lease=pb.AcquireLease(ino=leased, entries_max=9))).HasField("lease")
+    assert leased in [one.ino for one in reader.told("inval_inode")]
+    await reader.lookup(b"f", leased)
+    assert [one.ino for one in holder.told("recall")] == [leased, leased]
+
+
+async def test_a_leaseholder_renews_at_the_leader_until_it_holds_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader revokes the leases of a session that it has not heard from."""
+    holder = await site.mount(site.followers[0], leases=True)
+    await holder.renew()
+    leased = await holder.mkdir(b"leased")
+    kinds = leader_answers(site, monkeypatch)
+    await holder.renew(), await holder.renew()
+    assert kinds.count("frame") == 2
+    await holder.ask([pb.Request(statfs=pb.StatFs(ino=holder.root))], returned=[leased])
+    await holder.renew()
+    kinds.clear()
+    await holder.renew()
+    assert "frame" not in kinds
+
+
+async def test_a_listing_at_a_proxy_omits_attributes_that_its_lease_does_not_cover(site: Site) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    file, _ = ino_of(await author.create(b"linked")), await author.create(b"plain")
+    await author.change(link=pb.Link(ino=file, parent=await author.mkdir(b"d"), name=b"again"))
+    listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
+    assert [one.name for one in listing.entries if one.attr] == [b"plain"]
+    await reader.lookup(b"linked")
+    await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
+    assert file in [one.ino for one in reader.told("inval_inode")]
+
+
+async def test_a_file_that_the_leader_has_shown_is_watched_at_the_proxy(site: Site) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    file = ino_of(await author.create(b"f"))
+    ino_of(await reader.read(open=pb.Open(ino=file)))
+    await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
+    assert [one.ino for one in reader.told("inval_inode")] == [file]
+
+
+async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -> None:
+    """L6."""
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    file = ino_of(await author.create(b"f"))
+    await reader.lookup(b"f")
+    reader.holds_follow = True
+    await author.ask([pb.Request(seq=9, unlink=pb.Unlink(parent=author.root, name=b"f"))], released=[file])
+    assert site.leader.server.leader_state.tables.open_files.may_be_open(reader.attached.session, file)
+
+
+async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -> None:
+    admin, proxy = await site.mount(site.leader), site.followers[0]
+    inside, secret = await admin.mkdir(b"inside"), ino_of(await admin.create(b"secret"))
+    certs = proxy.data.parent / "certs"
+    make_client(certs, "tenant")
+    grant = {"name": "tenant", "role": "mount", "volume": site.volume, "path": "inside", "mode": "read-only"}
+    async with site.leader.harness.admin_stub() as stub:
+        await stub.AddGrant(admin_pb2.AddGrantRequest(grant_json=json.dumps(grant)))
+        await admin.create(b"f", inside), await (await site.mount(proxy)).lookup(b"secret")  # the proxy has the grant now
+        tenant = Mount(proxy.listen, contexts_of(TlsFiles.of(certs, "tenant")).client())
+        await tenant.attach(site.volume, subdir=b"inside", acknowledges=True, any_node=True)
+        ino_of(await tenant.lookup(b"f"))
+        assert os.strerror((await tenant.read(getattr=pb.GetAttr(ino=secret))).errno) == "No such file or directory"
+        assert os.strerror((await tenant.create(b"g")).errno) == "Read-only file system"
+        await stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name="tenant"))
+    assert (await tenant.ending())[1] == "denied"
+    await tenant.close()
+
+
+async def test_only_a_node_gets_a_link(site: Site) -> None:
+    """Its end could claim any identity."""
+    stranger = site.leader.harness.stranger()  # an administrator
+    await stranger.write(link.REQUEST)
+    assert "only from its cluster's nodes" in (await stranger.ending())[2]
+
+
+async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cache(site: Site) -> None:
+    proxy = site.followers[0]
+    mount = await site.mount(proxy)
+    [session] = [one for one in proxy.server._leadership.proxy_state.streams.all_sessions() if one.id == mount.attached.session]  # noqa: SLF001
+    stream = session.stream
+    await mount.send(pb.ClientFrame(leaves=True))
+    await mount.ending()
+    assert stream.lease_ends_s - session.heard_s == pytest.approx(1.0)
+
+
+class Raw:
+    """A connection that outlasts its streams."""
+
+    async def connect(self, node: Node) -> Raw:
+        host, _, port = node.listen.rpartition(":")
+        self._reader, self.writer = await asyncio.open_connection(host, int(port), ssl=node.harness._contexts.client())  # noqa: SLF001
+        self.writer.write(MAGIC)
+        return self
+
+    def send(self, **frame: Any) -> None:
+        self.writer.write(framed(pb.ClientFrame(**frame).SerializeToString()))
+
+    async def next(self, *, greeted: bool = True) -> pb.ServerFrame:
+        async with asyncio.timeout(DEADLINE_S):
+            assert greeted or await self._reader.readexactly(len(MAGIC)) == MAGIC
+            size = int.from_bytes(await self._reader.readexactly(4))
+            return pb.ServerFrame.FromString(await self._reader.readexactly(size))
+
+
+async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
+    from keelfs.metaserver.proxy import proxied_sessions
+
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S_MIN", 0)
+    monkeypatch.setattr(proxied_sessions, "_RETURN_PART", 1e9)
+    async with grown(tmp_path) as nodes:
+        site = Site(nodes, "vol")
+        await site.leader.harness.make_volume("other")
+        site.volume, (first, second) = "other", site.followers
+        idle = await site.mount(first)
+        raw, attach = await Raw().connect(first), pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True)
+        raw.send(attach=attach)
+        attached = (await raw.next(greeted=False)).attached  # it has not renewed, so it may have leases
+        await idle.renew()
+        assert (await idle.lookup(b"f")).errno
+
+        async with site.leader.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.MemberRequest(name=second.name))
+        end = (await raw.next()).end
+        assert (end.reason, end.stays) == ("attach-again", True)
+        raw.send(renew=True)  # as if it had been on its way
+        attach.session, attach.secret = attached.session, attached.secret
+        raw.send(attach=attach)
+        assert (await raw.next()).attached.resumed
+
+        state = second.server.leader_state
+        await until(lambda: not state.leases.grace(attached.volume_id), "the end of the grace period")
+        assert state.sessions.get(idle.attached.session).awaited
+        assert not state.leases.is_late(idle.attached.session)  # it was vouched for, and not given up
+        await idle.renew()
+        author, idle.frozen = await site.mount(second), True
+        making = asyncio.create_task(author.create(b"f"))
+        await idle.until(lambda: idle.told("inval_entry"))
+        assert site.unfinished
+        idle.thaw()
+        assert ino_of(await making) == ino_of(await idle.lookup(b"f"))
+
+        with pytest.raises(Disconnected, match="attach-again"):
+            await idle.create(b"g")
+        raw.writer.transport.abort()
+
+
+async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_path) -> None:
+    async with grown(tmp_path) as nodes:
+        site = Site(nodes, "other")
+        await site.leader.harness.make_volume("other")
+        author, proxy = await site.mount(site.leader), site.followers[0]
+        directory = await author.mkdir(b"d")
+        await author.create(b"f", directory)
+        assert not (await author.change(create_snapshot=pb.CreateSnapshot(ino=directory, name=b"s"))).errno
+        before, live = await site.mount(proxy, subdir=b"d@s"), await site.mount(proxy)
+        file = ino_of(await before.lookup(b"f"))
+        ino_of(await live.lookup(b"d"))
+
+        for node in nodes:
+            if node is not proxy:
+                await node.stop()
+        waiting = asyncio.create_task(live.lookup(b"d"))
+        resumed = {"session": before.attached.session, "secret": before.attached.secret}
+        for attach in (None, {}, resumed):
+            one = before if attach is None else await site.mount(proxy, subdir=b"d@s", **attach)
+            await one.renew()
+            assert ino_of(await one.lookup(b"f")) == ino_of(await one.read(open=pb.Open(ino=file))) == file
+        with pytest.raises(Disconnected, match="not-leader"):
+            await proxy.harness.stranger().attach("other", acknowledges=True, any_node=True)
+        assert not waiting.done() or waiting.exception()
+        waiting.cancel()
