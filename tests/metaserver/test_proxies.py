@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ import pytest_asyncio
 from stream_peer import DEADLINE_S, Peer, ino_of
 from test_server_real_cluster import Node, grown
 
-from keelfs.metaserver.proxy import link
+from keelfs.metaserver.proxy import downlink, link
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -75,7 +76,8 @@ class Site:
             try:
                 return await node.harness.stranger(Mount).attach(self.volume, acknowledges=True, any_node=True, **attach)
             except Disconnected as refused:
-                assert refused.end is None or refused.end.reason == "not-leader"
+                if refused.end is not None and refused.end.reason != "not-leader":
+                    raise
                 return None
 
         return await until(attached, "an attach")
@@ -103,14 +105,15 @@ async def site(nodes: list[Node], request: pytest.FixtureRequest) -> AsyncIterat
 
 def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The kinds of the items that the leader gets from now on, except renewals."""
-    from keelfs.metaserver.proxy import downlink
-
     kinds: list[str] = []
-    for kind, handle in downlink._ITEMS.items():  # noqa: SLF001
-        if kind != "confirm":
-            monkeypatch.setitem(
-                downlink._ITEMS, kind, lambda *given, kind=kind, handle=handle: (kinds.append(kind), handle(*given))
-            )  # noqa: SLF001
+    handlers = downlink._ITEMS  # noqa: SLF001
+
+    def counted(kind: str, handle: Callable[..., object], *given: object) -> None:
+        kinds.append(kind)
+        handle(*given)
+
+    for kind in handlers.keys() - {"confirm"}:
+        monkeypatch.setitem(handlers, kind, partial(counted, kind, handlers[kind]))
     return kinds
 
 
