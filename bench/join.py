@@ -1,7 +1,8 @@
-"""`python -m bench.join`: a node joins a large cluster under steady writes. It must need only one state image.
+"""`python -m bench.join`: one of three nodes with a large state is replaced under steady writes. It must need one state image.
 
-The state is written directly: empty files in one directory. One node serves it, while a client overwrites extended attributes
-at a fixed rate. The run ends when the second node is a voter and has applied what was committed. Exit code 1: a miss.
+The state is written directly: empty files in one directory. A client overwrites extended attributes at a fixed rate, and the
+nodes keep no spare log. The replacement ends when the new node is a voter and has applied what was committed. Then the nodes
+are compared, still under the writes. Exit code 1: a miss.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -25,9 +26,9 @@ import uvloop
 
 from bench.__main__ import HERE, keep
 from bench.programs import BenchError
-from keelfs.admin.node import joining, node_directory
+from keelfs.admin.node import joining, node_directory, state_comparison
 from keelfs.admin.node.node_settings import NodeSettings
-from keelfs.admin_client import AdminClient
+from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.log import configure_logs
 from keelfs.client.session.meta_client import MetaClient
@@ -106,6 +107,7 @@ def new_node(name: str) -> NodeSettings:
 def _start(stack: ExitStack, home: Path, node: NodeSettings) -> AdminClient:
     """Start a node's server, and wait until it answers."""
     command = [sys.executable, "-m", "keelfs", "server", "--data", str(home / node.name)]
+    command += ["--log-retain", "0", "--log-segment", str(4 << 20)]
     with open(home / f"{node.name}.log", "ab") as log:
         process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
     stack.callback(process.kill)
@@ -123,6 +125,7 @@ class Load:
 
     def __init__(self, client: MetaClient, bytes_per_s: float) -> None:
         self.logged = 0
+        self.longest_s = 0.0
         self._client = client
         self._step_s = VALUE_BYTES / bytes_per_s
         self._next_s = time.monotonic()
@@ -134,50 +137,68 @@ class Load:
             self._next_s += self._step_s
             await asyncio.sleep(self._next_s - time.monotonic())
             change = pb.SetXattr(ino=ino, name=b"user.load", value=os.urandom(VALUE_BYTES))
+            began_s = time.monotonic()
             await self._client.change(pb.Request(setxattr=change))
+            self.longest_s = max(self.longest_s, time.monotonic() - began_s)
             self.logged += VALUE_BYTES
 
 
-def _join(stack: ExitStack, home: Path, leader: AdminClient, timeout_s: float) -> bool:
-    """Whether the new node has caught up in time."""
-    node, until_s = new_node("n2"), time.monotonic() + timeout_s
-    joining.add(leader, home / node.name, node)
+def _join(stack: ExitStack, home: Path, leader: AdminClient, name: str, timeout_s: float) -> None:
+    """Add a voter, and wait until it has caught up. Raises ClientError, BenchError."""
+    node = new_node(name)
+    joining.add(leader, home / name, node)
     joined = _start(stack, home, node)
-    try:
-        joining.promote(leader, node.name, timeout_s)
-    except ClientError as error:
-        print(f"bench: {error}", file=sys.stderr)
-        return False
+    joining.promote(leader, name, timeout_s, lambda text: print(text, file=sys.stderr))
     committed = leader.status(brief=True).index_committed
-    while time.monotonic() < until_s:
-        if joined.status(brief=True).index_applied >= committed:
-            return True
+    _wait(lambda: joined.status(brief=True).index_applied >= committed, timeout_s, f"node {name} has not applied the log")
+
+
+def _wait(is_done: Callable[[], bool], timeout_s: float, failure: str) -> None:
+    until_s = time.monotonic() + timeout_s
+    while not is_done():
+        if time.monotonic() > until_s:
+            raise BenchError(failure)
         time.sleep(0.2)
-    return False
+
+
+def _images(home: Path) -> int:
+    return sum(log.read_text().count(_MADE) for log in home.glob("*.log"))
+
+
+def _replace(stack: ExitStack, third: ExitStack, home: Path, leader: AdminClient, timeout_s: float) -> dict[str, Any]:
+    _wait(lambda: not list(home.glob("*/images/*")), timeout_s, "the nodes keep old state images")
+    before, began_s = _images(home), time.monotonic()
+    third.close()
+    shutil.rmtree(home / "n3")
+    leader.remove_member("n3", force=False)
+    _join(stack, home, leader, "n4", timeout_s)
+    joined_s = time.monotonic()
+    found = state_comparison.compare(leader, timeout_s, admin)
+    return {
+        "images": _images(home) - before,
+        "seconds": joined_s - began_s,
+        "equal": found.equal and found.complete,
+        "verify_seconds": time.monotonic() - joined_s,
+    }
 
 
 async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options: argparse.Namespace) -> dict[str, Any]:
-    leader = _start(stack, home, first)
+    leader, third = _start(stack, home, first), stack.enter_context(ExitStack())
+    leader.finalize()
+    _join(stack, home, leader, "n2", options.timeout)
+    _join(third, home, leader, "n3", options.timeout)
     client = await MetaClient.connect(VolumeUrl.parse(f"keel://{first.listen}/{VOLUME}"), "join benchmark")
     load, began_s = Load(client, options.rate * 1e6), time.monotonic()
     writers = [asyncio.create_task(load.write(number)) for number in range(WRITERS)]
-    has_joined = await asyncio.to_thread(_join, stack, home, leader, options.timeout)
-    seconds, files = time.monotonic() - began_s, leader.status(brief=True).inodes - 1
+    row = await asyncio.to_thread(_replace, stack, third, home, leader, options.timeout)
+    rate, files = load.logged / (time.monotonic() - began_s) / 1e6, leader.status(brief=True).inodes - 1
     for writer in writers:
         if writer.done():
             raise BenchError(f"a write failed: {writer.exception()}")
         writer.cancel()
     await client.close()
-    images, rate = (home / f"{first.name}.log").read_text().count(_MADE), load.logged / seconds / 1e6
-    is_met = has_joined and images == 1 and rate >= RATE_MIN * options.rate
-    return {
-        "files": files,
-        "log_mb_per_s": rate,
-        "images": images,
-        "seconds": seconds,
-        "joined": has_joined,
-        "met": is_met,
-    }
+    is_met = row["equal"] and row["images"] == 1 and rate >= RATE_MIN * options.rate
+    return {"files": files, "log_mb_per_s": rate, "longest_write_s": load.longest_s, **row, "met": is_met}
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -185,7 +206,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     home, first, began_s = options.home.resolve() / "join", new_node("n1"), time.monotonic()
     shutil.rmtree(home, ignore_errors=True)
     with ExitStack() as stack:
-        for name in ("n1", "n2"):
+        for name in ("n1", "n2", "n3", "n4"):
             stack.callback(shutil.rmtree, home / name, ignore_errors=True)
         (home / first.name).mkdir(parents=True)
         uvloop.run(write_state(home / first.name, options.files, f"file://{home}/objects"))
@@ -196,9 +217,9 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.join", description=__doc__)
-    parser.add_argument("--files", type=int, default=5_000_000, help=f"at least {WRITERS}")
+    parser.add_argument("--files", type=int, default=20_000_000, help=f"at least {WRITERS}")
     parser.add_argument("--rate", type=float, default=3.0, help="of the log, in MB/s")
-    parser.add_argument("--timeout", type=float, default=360.0, help="seconds that the node has to catch up")
+    parser.add_argument("--timeout", type=float, default=360.0, help="seconds that a step may make no progress")
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
     parser.add_argument("--results", type=Path, default=HERE / "results", help="where the row is recorded")
     options = parser.parse_args(argv)

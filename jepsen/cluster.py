@@ -300,8 +300,7 @@ class Cluster:
 
     def compare(self) -> Comparison:
         """The states of all nodes. Raises ClientError."""
-        index = self.admin.mark_digest()
-        return state_comparison.compare(self.admin.members().members, index, PATIENCE_S, self.connect)
+        return state_comparison.compare(self.admin, PATIENCE_S, self.connect)
 
     def different(self) -> set[str]:
         """The nodes that have another state than most, or do not say."""

@@ -14,7 +14,7 @@ import re
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Final
 
 import grpc
@@ -361,8 +361,11 @@ class AdminClient:
 
     # the cluster
 
-    def members(self) -> admin_pb2.MembersReply:
-        """The members as one node sees them."""
+    def members(self, *, at_leader: bool = False) -> admin_pb2.MembersReply:
+        """The members as one node sees them. `at_leader`: ask the node that has last led for this client, if it answers."""
+        if at_leader and self._leader:
+            with suppress(_NotHere):
+                return self._at(self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True)  # type: ignore[no-any-return]
         return self._call_node("Members", admin_pb2.MembersRequest())  # type: ignore[no-any-return]
 
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:
@@ -383,9 +386,11 @@ class AdminClient:
         """Raise the format of the state to the newest that all nodes support."""
         return self._call("Finalize", admin_pb2.FinalizeRequest())  # type: ignore[no-any-return]
 
-    def mark_digest(self) -> int:
-        """Log a marker; every node digests its state at the returned index."""
-        return int(self._call("MarkDigest", admin_pb2.MarkDigestRequest()).index)
+    def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
+        """Log a marker; every node digests a range of keys at its index. The range continues that of the marker `follows`,
+        whose end was `after`."""
+        request = admin_pb2.MarkDigestRequest(in_ranges=True, follows=follows, after=after)
+        return self._call("MarkDigest", request, reads=True)  # type: ignore[no-any-return]
 
     # how calls are made
 

@@ -54,7 +54,7 @@ class ServerConfig:
     delete_delay_s: float = 30.0
     mirror_retention_s: float = 24 * 3600.0  # for how long deleted data is kept for a mirror that does not hear of it
     reserve_bytes: int = 64 << 20  # free space of the data directory below which only deletes are accepted
-    map_bytes: int = 1 << 40
+    map_bytes: int = 1 << 40  # grows with the state; a smaller map is a fixed limit
     stop_grace_s: float = 5.0
     transfer_s: float = 2.0  # how long a leader that stops tries to hand over
     wait_max_s: float = 10.0  # how long a request waits for a majority

@@ -157,6 +157,7 @@ class Server:
             self._cluster.on_leading = self._leadership.switch
             self._verification = SelfVerification(
                 self._applier,
+                self.store,
                 self._cluster,
                 config.name,
                 lambda: self.leader_state is not None,

@@ -2264,6 +2264,7 @@ class MemberStatus(_message.Message):
     REACHABLE_FIELD_NUMBER: _builtins.int
     MATCH_INDEX_FIELD_NUMBER: _builtins.int
     LAG_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     incarnation: _builtins.str
     peer: _builtins.str
@@ -2274,6 +2275,10 @@ class MemberStatus(_message.Message):
     match_index: _builtins.int
     lag: _builtins.int
     """as the answering node sees it; match and lag only at the leader"""
+    @_builtins.property
+    def image(self) -> Global___ImageProgress:
+        """only at the leader, and while the member waits for a state image"""
+
     def __init__(
         self,
         *,
@@ -2286,14 +2291,37 @@ class MemberStatus(_message.Message):
         reachable: _builtins.bool = ...,
         match_index: _builtins.int = ...,
         lag: _builtins.int = ...,
+        image: Global___ImageProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "incarnation", b"incarnation", "lag", b"lag", "match_index", b"match_index", "name", b"name", "peer", b"peer", "reachable", b"reachable", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "image", b"image", "incarnation", b"incarnation", "lag", b"lag", "match_index", b"match_index", "name", b"name", "peer", b"peer", "reachable", b"reachable", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberStatus: _TypeAlias = MemberStatus  # noqa: Y015
+
+@_typing.final
+class ImageProgress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DONE_BYTES_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    done_bytes: _builtins.int
+    size_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        done_bytes: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_bytes", b"done_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageProgress: _TypeAlias = ImageProgress  # noqa: Y015
 
 @_typing.final
 class AddMemberRequest(_message.Message):
@@ -2389,12 +2417,25 @@ Global___FinalizeReply: _TypeAlias = FinalizeReply  # noqa: Y015
 class MarkDigestRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    IN_RANGES_FIELD_NUMBER: _builtins.int
+    FOLLOWS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    in_ranges: _builtins.bool
+    """digest one range of keys; before format 8 that is the whole state"""
+    follows: _builtins.int
+    """the marker of the range before, if there is one"""
+    after: _builtins.bytes
+    """its `end`: where the range begins if the leader does not know that marker"""
     def __init__(
         self,
+        *,
+        in_ranges: _builtins.bool = ...,
+        follows: _builtins.int = ...,
+        after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "follows", b"follows", "in_ranges", b"in_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2405,15 +2446,18 @@ class MarkDigestReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    STATE_KEYS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    state_keys: _builtins.int
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        state_keys: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "state_keys", b"state_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2449,10 +2493,14 @@ class DigestReply(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     CHAIN_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     state: _builtins.bytes
     chain: _builtins.bytes
     keys: _builtins.int
+    """of the range; of all changes so far"""
+    end: _builtins.bytes
+    """the first bytes of the range's last key, without any name; empty for the last range"""
     def __init__(
         self,
         *,
@@ -2460,10 +2508,11 @@ class DigestReply(_message.Message):
         state: _builtins.bytes = ...,
         chain: _builtins.bytes = ...,
         keys: _builtins.int = ...,
+        end: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain", b"chain", "index", b"index", "keys", b"keys", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chain", b"chain", "end", b"end", "index", b"index", "keys", b"keys", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

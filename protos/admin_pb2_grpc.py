@@ -485,7 +485,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MarkDigest(self, request, context):
-        """logs a marker: every node digests its state at that index
+        """logs a marker: every node digests a range of keys at that index
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -89,7 +89,7 @@ class AdminStub:
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
     """name "" = the best follower"""
     MarkDigest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]
-    """logs a marker: every node digests its state at that index"""
+    """logs a marker: every node digests a range of keys at that index"""
     Digest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DigestRequest, _admin_pb2.DigestReply]
     SaveImage: _grpc.UnaryStreamMultiCallable[_admin_pb2.SaveImageRequest, _admin_pb2.ImagePiece]
     """a backup, from any node"""
@@ -156,7 +156,7 @@ class AdminAsyncStub(AdminStub):
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     """name "" = the best follower"""
     MarkDigest: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]  # type: ignore[assignment]
-    """logs a marker: every node digests its state at that index"""
+    """logs a marker: every node digests a range of keys at that index"""
     Digest: _aio.UnaryUnaryMultiCallable[_admin_pb2.DigestRequest, _admin_pb2.DigestReply]  # type: ignore[assignment]
     SaveImage: _aio.UnaryStreamMultiCallable[_admin_pb2.SaveImageRequest, _admin_pb2.ImagePiece]  # type: ignore[assignment]
     """a backup, from any node"""
@@ -448,7 +448,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.MarkDigestRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.MarkDigestReply, _abc.Awaitable[_admin_pb2.MarkDigestReply]]:
-        """logs a marker: every node digests its state at that index"""
+        """logs a marker: every node digests a range of keys at that index"""
 
     @_abc_1.abstractmethod
     def Digest(

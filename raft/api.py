@@ -35,7 +35,7 @@ class Capture(Protocol):
         """The state machine's `digest` at `index`."""
 
     def chunks(self) -> Iterator[bytes]:
-        """The state in pieces of about 256 KiB; equal states give equal bytes. Call it once, in a worker thread."""
+        """The state in pieces of at most 1 MiB. Call it once, in a worker thread."""
 
     def close(self) -> None:
         """Release the state. Thread-safe and idempotent."""
@@ -180,7 +180,17 @@ class ClusterControl(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class ImageProgress:
+    """How far a follower's state image has come. `size_bytes` is 0 while the leader makes it, and `done_bytes` equals it while
+    the follower installs it."""
+
+    done_bytes: int
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class PeerProgress:
     reachable: bool
     match_index: int  # 0 unless this node leads
     state_format: int = 0  # the newest that its state machine supports; 0: not known
+    image: ImageProgress | None = None  # only while this node leads

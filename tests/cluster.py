@@ -320,9 +320,7 @@ class Cluster:
         """All nodes work, and have the same state at one index."""
         self.healthy()
         with self.admin(self.leader()) as leader:
-            index = leader.mark_digest()
-            members = leader.members().members
-        found = state_comparison.compare(members, index, DEADLINE_S, self.connect)
+            found = state_comparison.compare(leader, DEADLINE_S, self.connect)
         assert found.complete, found
         assert found.equal, found
 

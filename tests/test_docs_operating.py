@@ -146,8 +146,7 @@ def test_the_json_of_a_cluster() -> None:
     facts = status.describe(view, cluster_view.judge(view), admin_pb2.StatusReply())
     assert sorted(documented("### keelfs status --json")) == sorted(facts)
     assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["nodes"][0])
-    members = FakeNode(cluster, "n1").members().members
-    facts = verify.describe(state_comparison.compare(members, 1, 1.0, cluster.connect))
+    facts = verify.describe(state_comparison.compare(FakeNode(cluster, "n1"), 1.0, cluster.connect))
     assert sorted(documented("### keelfs cluster verify --json")) == sorted(facts)
     assert sorted(documented("### keelfs cluster verify --json", 1)) == sorted(facts["nodes"][0])
 

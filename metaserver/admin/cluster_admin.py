@@ -13,6 +13,7 @@ import errno
 import os
 import uuid
 from collections.abc import AsyncGenerator, Callable
+from dataclasses import asdict
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -27,6 +28,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.store import marks
 from keelfs.protos import admin_pb2
 from keelfs.raft import membership
 from keelfs.raft.api import ClusterControl, PeerProgress
@@ -36,7 +38,6 @@ _log = get_logger(__name__)
 
 PIECE_BYTES: Final = 1 << 20
 DIGEST_WAIT_DEFAULT_S: Final = 30.0
-DIGEST_WAIT_MAX_S: Final = 600.0
 
 _UNKNOWN: Final = PeerProgress(reachable=False, match_index=0)
 
@@ -79,6 +80,7 @@ class ClusterAdmin(AdminPortService):
                 reachable=known.reachable,
                 match_index=known.match_index,
                 lag=max(log.index_last - known.match_index, 0) if reply.leader == name else 0,  # only the leader can tell
+                image=known.image and admin_pb2.ImageProgress(**asdict(known.image)),
             )
         return reply
 
@@ -166,12 +168,15 @@ class ClusterAdmin(AdminPortService):
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
         """Log a marker."""
         self._leader_state()
-        return admin_pb2.MarkDigestReply(index=await self._local.mark())
+        payload = b""
+        if request.in_ranges and formats.of_state(self._txn) >= formats.KEY_RANGES:
+            payload = marks.encode(marks.KeyRange(self._local.end_of(request.follows) or marks.shown(request.after)))
+        return admin_pb2.MarkDigestReply(index=await self._local.mark(payload), state_keys=self._resources.store.stat().entries)
 
     @answering
     async def Digest(self, request: admin_pb2.DigestRequest, context: object) -> admin_pb2.DigestReply:
         """The digest at a marker, once it is computed."""
-        wait_s = min(request.timeout_ms / 1000, DIGEST_WAIT_MAX_S) or DIGEST_WAIT_DEFAULT_S
+        wait_s = request.timeout_ms / 1000 or DIGEST_WAIT_DEFAULT_S
         try:
             async with asyncio.timeout(wait_s):
                 digest = await self._local.digest(request.index)
@@ -182,7 +187,8 @@ class ClusterAdmin(AdminPortService):
         except LookupError as error:
             message = f"this node has no digest of index {request.index}: {error}"
             raise AdminError(errno.ENOENT, "no-digest", message) from error
-        return admin_pb2.DigestReply(index=digest.index, state=digest.state, chain=digest.chain, keys=digest.keys)
+        end = marks.shown(digest.end)
+        return admin_pb2.DigestReply(index=digest.index, state=digest.state, chain=digest.chain, keys=digest.keys, end=end)
 
     @streaming
     async def SaveImage(

@@ -19,11 +19,12 @@ import threading
 import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, reads, volumes
-from keelfs.core.cluster import succession
+from keelfs.core.cluster import formats, succession
 from keelfs.core.entry import Entry, Item, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState
 from keelfs.metaserver.changelog.block import Point
@@ -32,7 +33,7 @@ from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.stepwise import Application, Steps
-from keelfs.metaserver.store import state_stream
+from keelfs.metaserver.store import marks, state_copy, state_stream
 from keelfs.metaserver.store.api import Incoming, Store, check_applied, check_digest
 from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull
 from keelfs.metaserver.store.marks import Marks, StateDigest
@@ -63,7 +64,8 @@ class Proposal(NamedTuple):
 class StateCapture:
     """Implements keelfs.raft.api.Capture."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, state_format: int) -> None:
+        self._is_copy = state_format >= formats.COPIES
         self._view: View | None = view
         self.index: Final = view.index
         self.digest: Final = view.digest
@@ -79,7 +81,7 @@ class StateCapture:
         try:
             if view is None:
                 raise StoreClosed("the capture was closed")
-            yield from state_stream.encode(view.pairs())
+            yield from view.copy() if self._is_copy else state_stream.encode(view.pairs())
         except StoreError as error:
             raise _os_error(error) from error
         finally:
@@ -192,19 +194,28 @@ class Applier:
         self._store.skip(index)
 
     def mark(self, index: int, payload: bytes) -> None:
-        """Keep a view of the state to compute its digest. The payload is informational. If no view can be taken, only the
-        digest is missing."""
+        """Keep a view of the state, to digest the range that the payload names. If no view can be taken, only the digest is
+        missing."""
         self._store.skip(index)
+        self.mark_as(index, payload)
+        self._on_marked(index, payload)
+
+    def mark_as(self, number: int, payload: bytes) -> None:
+        """The same without an entry, for a single node. `number` takes the place of the index."""
         try:
             view = self._store.view()
         except StoreError as error:
-            self._marks.refuse(index, str(error))
+            self._marks.refuse(number, str(error))
         else:
-            self._marks.add(view)
-        self._on_marked(index, payload)
+            view.index = number
+            self._marks.add(view, marks.decode(payload))
+
+    def end_of(self, index: int) -> bytes:
+        """Like Marks.end_of."""
+        return self._marks.end_of(index)
 
     async def state_digest(self, index: int) -> StateDigest:
-        """The digest of the whole state at the marker `index`. Waits until the marker is applied and the digest is computed, so
+        """The digest of the range at the marker `index`. Waits until the marker is applied and the digest is computed, so
         use a deadline. Raises LookupError when there is no digest: no marker, too old, or the state was replaced meanwhile."""
         return await self._marks.digest(index, self._store.index_applied)
 
@@ -214,11 +225,10 @@ class Applier:
         if len(self._captures) >= CAPTURES_MAX:
             raise OSError(errno.EBUSY, f"{CAPTURES_MAX} state images are being taken already")
         try:
-            view = self._store.view()
+            state_format = formats.of_state(self._store)
+            capture = StateCapture(self._store.view(), state_format)
         except StoreError as error:
             raise _os_error(error) from error
-        view.close_when_stalled()
-        capture = StateCapture(view)
         self._captures.append(capture)
         return capture
 
@@ -278,15 +288,16 @@ def _receive(store: Store, index: int, digest: bytes, chunks: Iterator[bytes], s
 
 def _write_incoming(store: Store, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event) -> Incoming:
     incoming = store.receive(index, digest)
-    about = MemoryStore()
     try:
-        for run in state_stream.decode(chunks):
-            if stop.is_set():
-                raise StoreClosed("the request for the state was cancelled")
-            incoming.add(run)
-            for key, value in run:
-                if key == keys.FORMAT:
-                    about.put(key, value)
+        first, rest = next(chunks, b""), _until(stop, chunks)
+        if first == state_copy.SEPARATOR:
+            incoming.add_copy(*state_copy.decode(rest))
+        else:
+            for run in state_stream.decode(chain([first], rest)):
+                incoming.add(run)
+        about = MemoryStore()
+        if (value := incoming.get(keys.FORMAT)) is not None:
+            about.put(keys.FORMAT, value)
         machine.require_format(about)
         incoming.finish()
     except BaseException as error:
@@ -295,6 +306,13 @@ def _write_incoming(store: Store, index: int, digest: bytes, chunks: Iterator[by
             raise ValueError(f"the state has an unknown format: {error}") from error
         raise
     return incoming
+
+
+def _until(stop: threading.Event, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    for chunk in chunks:
+        if stop.is_set():
+            raise StoreClosed("the request for the state was cancelled")
+        yield chunk
 
 
 def _os_error(error: StoreError) -> OSError:

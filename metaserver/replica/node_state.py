@@ -46,14 +46,19 @@ class NodeState:
         self._identity = identity
         self._clock_ns = clock_ns
         self._disk = RealDisk()
+        self._marked = -1
 
-    async def mark(self) -> int:
+    async def mark(self, payload: bytes) -> int:
         """Have every node compute a digest at an index, and return the index."""
         if self._cluster is not None:
-            return await self._cluster.propose_marker(b"")
-        index = self._applier.index_applied
-        self._applier.mark(index, b"")
-        return index
+            return await self._cluster.propose_marker(payload)
+        self._marked = max(self._applier.index_applied, self._marked + 1)  # no marker is logged, but each needs its own number
+        self._applier.mark_as(self._marked, payload)
+        return self._marked
+
+    def end_of(self, index: int) -> bytes:
+        """The last key of the range at this marker; empty if it is not known."""
+        return self._applier.end_of(index)
 
     async def digest(self, index: int) -> StateDigest:
         """The digest at `index`; waits until it is computed."""

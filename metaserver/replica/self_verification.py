@@ -1,10 +1,12 @@
-"""Periodic comparison of the nodes' whole states.
+"""Continuous comparison of the nodes' states, one range of keys after the other.
 
 The chain digest, which is compared with every acknowledgement, detects a node that has computed something else. It does not
-detect a value that was damaged on disk. So the leader logs a marker every `interval_s`, plus or minus a quarter. Every node
-computes a digest of its whole state at the marker (about a second per million keys, in a worker thread) and reports it to the
-leader. A node that differs from a majority of the voters stops permanently (raft/consensus/state_reports.py and
-raft/offline/diverged.py).
+detect a value that was damaged on disk. So the leader logs markers that name a range (store/marks.py). Every node digests the
+range at the marker, in small steps of a worker thread, and reports the digest to the leader. A node that differs from a
+majority of the voters stops permanently (raft/consensus/state_reports.py and raft/offline/diverged.py).
+
+The ranges are spread so that a pass over the state takes `interval_s`, or longer if the nodes would be busy for more than a
+fifth of the time. Every node sees the markers, so a new leader continues the pass.
 
 `keelfs cluster verify` uses its own markers, which stop no node.
 """
@@ -12,23 +14,27 @@ raft/offline/diverged.py).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable
 from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.core.cluster import formats
 from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.store import marks
+from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.api import ClusterControl
 from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-MARKER: Final = b"self-verification"
 JITTER: Final = 0.25
 HURRY_S: Final = 60.0  # the shortest time between a comparison and the next hurried one
-REPORTS_S: Final = 600.0  # how long the leader waits for the reports of reachable voters before it logs the outcome
-_POLL_S: Final = 0.5
+REST: Final = 4.0  # the shortest pause after a range, as a multiple of the time that the leader took for it
+PATIENCE_S: Final = 10.0  # how long the leader waits for the others' reports, in addition to that pause
+_POLL_S: Final = 0.05
 
 
 class SelfVerification:
@@ -38,6 +44,7 @@ class SelfVerification:
     def __init__(
         self,
         applier: Applier,
+        store: LayeredStore,
         cluster: ClusterControl,
         name: str,
         leads: Callable[[], bool],
@@ -45,6 +52,7 @@ class SelfVerification:
         interval_s: float,
     ) -> None:
         self._applier = applier
+        self._store = store
         self._cluster = cluster
         self._name = name
         self._leads = leads
@@ -52,32 +60,50 @@ class SelfVerification:
         self._interval_s = interval_s
         self._reporting = BackgroundTasks()
         self._hurry_from_s = 0.0
+        self._hurried = asyncio.Event()
+        self._hurried_ranges = 0  # how many more are compared without a pause
+        self._after = b""  # where the next range begins
+        self._silent: set[str] = set()  # voters that have missed a range of this pass
+        self._has_differed = False  # in this pass
 
     def marked(self, index: int, payload: bytes) -> None:
-        """Report the state's digest for an applied marker, if it is one of ours."""
-        if payload == MARKER:
+        """Report the digest for an applied marker, if it is one of ours."""
+        if marks.decode(payload).is_periodic:
             self._reporting.start(self._report(index), f"self-verification {index}")
 
     async def run(self) -> None:
-        """Start comparisons periodically, until cancelled."""
+        """Compare range after range, until cancelled."""
         while True:
-            await asyncio.sleep(self._interval_s * self._rng.uniform(1 - JITTER, 1 + JITTER))
-            await self._look()
+            if not self._hurried_ranges:
+                self._hurried.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self.pause_s()):
+                        await self._hurried.wait()
+            self._hurried_ranges = max(self._hurried_ranges - 1, 0)
+            if self._leads() and len(self._in_reach()) >= 2:
+                await self._verify()
+
+    def pause_s(self) -> float:
+        """The time until the next range, plus or minus a quarter."""
+        return self._interval_s / self._ranges() * self._rng.uniform(1 - JITTER, 1 + JITTER)
 
     def hurry(self) -> None:
-        """Compare the states soon, because something looks damaged on this node."""
-        loop = asyncio.get_running_loop()
-        if self._interval_s and loop.time() >= self._hurry_from_s:
-            self._hurry_from_s = loop.time() + HURRY_S
-            self._reporting.start(self._look(), "hurried self-verification")
+        """Compare all ranges soon, because something looks damaged on this node."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._hurry_from_s and not self._hurried_ranges:
+            self._hurry_from_s = now_s + HURRY_S
+            self._hurried_ranges = self._ranges()
+            self._hurried.set()
 
     async def close(self) -> None:
         """Cancel all tasks and wait for them."""
         await self._reporting.close()
 
-    async def _look(self) -> None:
-        if self._leads() and len(self._in_reach()) >= 2:
-            await self._verify()
+    def _has_ranges(self) -> bool:
+        return formats.of_state(self._store) >= formats.KEY_RANGES
+
+    def _ranges(self) -> int:
+        return self._store.stat().entries // marks.RANGE_KEYS + 1 if self._has_ranges() else 1
 
     async def _report(self, index: int) -> None:
         try:
@@ -85,6 +111,7 @@ class SelfVerification:
         except LookupError as error:
             _log.info("the state was not digested for the comparison of nodes", index=index, reason=str(error))
             return
+        self._after = digest.end
         self._cluster.report_state(index, digest.state)
 
     def _in_reach(self) -> set[str]:
@@ -94,22 +121,34 @@ class SelfVerification:
         return {name for name in voters if name == self._name or (name in progress and progress[name].reachable)}
 
     async def _verify(self) -> None:
+        clock, after = asyncio.get_running_loop().time, self._after
+        payload = marks.encode(marks.KeyRange(after, is_periodic=True)) if self._has_ranges() else marks.PERIODIC_WHOLE
+        began_s = clock()
         try:
-            index = await self._cluster.propose_marker(MARKER)
-        except ReplicationError as error:
+            index = await self._cluster.propose_marker(payload)
+            own = await self._applier.state_digest(index)
+        except (ReplicationError, LookupError) as error:
             _log.info("the states of the nodes were not compared", reason=str(error))
             return
-        voters = self._cluster.membership.voters
-        until = asyncio.get_running_loop().time() + REPORTS_S
-        reports = self._cluster.state_reports(index)
-        while not self._in_reach() <= reports.keys() and self._leads() and asyncio.get_running_loop().time() < until:
+        rested_s = clock() + REST * (clock() - began_s)
+        while self._leads() and clock() < rested_s + PATIENCE_S:
+            if self._in_reach() <= self._cluster.state_reports(index).keys():
+                break
             await asyncio.sleep(_POLL_S)
-            reports = self._cluster.state_reports(index)
-        if not self._leads():
-            return
-        silent = sorted(voters - reports.keys())
-        if len(set(reports.values())) == 1:
-            _log.info("the nodes hold the same state", index=index, nodes=sorted(reports), silent=silent)
-        else:
-            shown = {name: digest.hex()[:16] for name, digest in sorted(reports.items())}
-            _log.error("the nodes do not hold the same state", index=index, digests=shown, silent=silent)
+        if self._leads():
+            self._tell(own, after)
+        await asyncio.sleep(rested_s - clock())
+
+    def _tell(self, own: marks.StateDigest, after: bytes) -> None:
+        """Log a range that differs, and the end of a pass. A missing report is no difference."""
+        reports, voters = self._cluster.state_reports(own.index), self._cluster.membership.voters
+        self._silent |= voters - reports.keys()
+        if others := sorted(name for name, digest in reports.items() if digest != own.state):
+            self._has_differed = True
+            keys = f"{marks.shown(after).hex()}..{marks.shown(own.end).hex()}"
+            _log.error("the nodes do not hold the same state", index=own.index, keys=keys, unlike_the_leader=others)
+        if not own.end:
+            if not self._has_differed:
+                nodes, silent = sorted(voters - self._silent), sorted(self._silent)
+                _log.info("the nodes hold the same state", index=own.index, nodes=nodes, silent=silent)
+            self._silent, self._has_differed = set(), False

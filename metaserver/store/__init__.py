@@ -7,7 +7,8 @@ layered       the layers as one map: what `apply` and the queries work on
 checkpointer  when layers go down, and what the server must know about that
 view          the state as of one index, while it goes on changing
 state_stream  the state as bytes: in state images, and to be compared
+state_copy    the state as LMDB copies it: in state images, from format 8 on
 incoming      another state, until it takes the place of this one
-marks         digests of the whole state at marked indexes
+marks         digests of key ranges at marked indexes
 memory_store  the twin without a disk, for tests and simulation
 """

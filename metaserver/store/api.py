@@ -6,11 +6,12 @@ without the log.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from keelfs.core.chain import DIGEST_BYTES
 from keelfs.core.txn import WriteTxn
+from keelfs.metaserver.store.overlay import Change
 from keelfs.metaserver.store.pairs import Pair
 from keelfs.metaserver.store.view import View
 
@@ -24,6 +25,12 @@ class Incoming(Protocol):
 
     def add(self, run: list[Pair], /) -> None:
         """Add pairs in ascending order, after the earlier ones. Raises StoreFull, StoreError."""
+
+    def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]], /) -> None:
+        """Instead of `add`: take an LMDB file, and apply changes to it. Raises StoreFull, StoreError, ValueError."""
+
+    def get(self, key: bytes, /) -> bytes | None:
+        """A value that was received, before `finish`. Raises StoreError."""
 
     def finish(self) -> None:
         """Complete the state and make it durable. Raises StoreFull, StoreError."""

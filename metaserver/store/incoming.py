@@ -4,11 +4,15 @@ The keys arrive in order, so LMDB fills page after page and never splits one. Th
 without a sync, and synced every 32 MiB. So memory stays bounded, and the log's own syncs never wait long for the disk. The file
 counts only under its final name, so it needs no mark of completeness: `finish` makes it durable, and the rename makes it valid.
 
+A state that LMDB has copied (state_copy.py) arrives as a file instead, and keeps its page size.
+
 Use it in one worker thread.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,6 +22,7 @@ import lmdb
 from keelfs.metaserver.store import data_file, record
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_errors import translated
+from keelfs.metaserver.store.overlay import Change
 from keelfs.metaserver.store.pacing import rest
 from keelfs.metaserver.store.pairs import Pair
 from keelfs.metaserver.store.record import Record
@@ -33,6 +38,8 @@ class IncomingFile:
         """Raises StoreFull, StoreError."""
         self.path = path
         self.index = new.index
+        self._record = new
+        self._map_bytes = map_bytes
         self._txn: lmdb.Transaction[bytes] | None = None
         self._env: lmdb.Environment | None = None
         self._keys = 1  # the record's
@@ -43,22 +50,54 @@ class IncomingFile:
         try:
             with translated(path):
                 path.unlink(missing_ok=True)
-                self._env = lmdb.open(
-                    str(path),
-                    subdir=False,
-                    lock=False,
-                    sync=False,
-                    meminit=True,  # see data_file.py
-                    map_size=data_file.whole_pages(map_bytes),
-                    max_dbs=0,
-                    mode=0o600,
-                    lib_version=data_file.ENGINE,
-                )
-                self._txn = self._env.begin(write=True)
-                self._txn.put(record.KEY, record.pack(new))
+                self._begin()
         except BaseException:
             self.discard()
             raise
+
+    def _begin(self) -> None:
+        self._env = lmdb.open(
+            str(self.path),
+            subdir=False,
+            lock=False,
+            sync=False,
+            meminit=True,  # see data_file.py
+            map_size=data_file.whole_pages(self._map_bytes),
+            max_dbs=0,
+            mode=0o600,
+            lib_version=data_file.ENGINE,
+        )
+        data_file.check_size(self.path, self._env, readonly=False, verify=False)
+        self._txn = self._env.begin(write=True)
+        self._txn.put(record.KEY, record.pack(self._record))
+
+    def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]]) -> None:
+        self.discard()
+        with translated(self.path):
+            with open(os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
+                synced = 0
+                for piece in file:
+                    out.write(piece)
+                    if out.tell() >= synced + _SYNC_BYTES:
+                        synced = out.tell()
+                        os.fdatasync(out.fileno())
+                if not out.tell():
+                    raise ValueError("the copy of the state is empty")
+                self._map_bytes = max(self._map_bytes, 2 * out.tell())
+            self._begin()
+            txn = self._open()[1]
+            for run in changes:
+                for key, value in run:
+                    if value is None:
+                        txn.delete(key)
+                    else:
+                        txn.put(key, value)
+                rest()
+            self._keys = txn.stat()["entries"]
+
+    def get(self, key: bytes) -> bytes | None:
+        with translated(self.path):
+            return self._open()[1].get(key)
 
     def add(self, run: list[Pair]) -> None:
         env, txn = self._open()

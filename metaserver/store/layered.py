@@ -179,6 +179,7 @@ class LayeredStore:
         if self._frozen is None:
             raise RuntimeError("there is no frozen layer")
         self._disk.renew()
+        self._disk.grow_in_time()
         dropped, self._frozen = self._frozen, None
         return dropped
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -32,17 +33,24 @@ from typing import Final, NamedTuple
 import lmdb
 
 from keelfs.base.directory_syncs import sync_directory
+from keelfs.base.log import get_logger
 from keelfs.metaserver.store import data_file, record
 from keelfs.metaserver.store.dense_writer import DenseWriter
-from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
+from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreFull, StoreMissing
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_errors import translate, translated
 from keelfs.metaserver.store.pacing import rest, sorted_runs
 from keelfs.metaserver.store.page_walk import PageFile
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.record import Record
+from keelfs.metaserver.store.state_copy import CopyPipe
 
+_log = get_logger(__name__)
+
+#: The first size of the map, which doubles when the file has half of it. A smaller map is a fixed limit.
 MAP_BYTES: Final = 1 << 40
+#: A copy must leave this much of the disk free, and a reader may always let the file grow by this much.
+MARGIN_BYTES: Final = 128 << 20
 
 _FIRST_KEY: Final = bytes([RESERVED_BYTE + 1])
 
@@ -108,6 +116,7 @@ class LmdbStore:
             with translated(data):
                 _incoming(data).unlink(missing_ok=True)
         with translated(data):
+            map_bytes = _map_for(map_bytes, data.stat().st_size)
             env = data_file.environment(data, map_bytes, readonly)
         try:
             data_file.check_size(data, env, readonly, verify)
@@ -155,9 +164,9 @@ class LmdbStore:
 
     def reader(self) -> DiskReader:
         """All pairs as of the last commit, for another thread, unaffected by `renew`. Close it, because until then LMDB cannot
-        reuse the pages it sees. `close`, `grow` and `adopt` close it."""
+        reuse the pages it sees. `close`, `grow` and `adopt` close it, and so does `write` when space runs short."""
         with translated(self._path):
-            reader = DiskReader(self._path, self._env.begin(), self._readers.discard)
+            reader = DiskReader(self._path, self._env, self._readers.discard)
         self._readers.add(reader)
         return reader
 
@@ -175,6 +184,7 @@ class LmdbStore:
 
     def _write(self, changes: Mapping[bytes, bytes | None], new: Record) -> None:
         with translated(self._path):
+            self._release_pages()
             txn = self._env.begin(write=True)
             try:
                 with PageFile(self._data) as committed:
@@ -190,6 +200,20 @@ class LmdbStore:
                     txn.abort()
                 raise
             data_file.extend_to_last_page(self._data, self._env)
+
+    def _release_pages(self) -> None:
+        """End the readers that would let the file fill the disk: each may cost half of the space that was free."""
+        self._env.reader_check()  # LMDB keeps the transactions of killed processes for ever
+        for reader in list(self._readers):
+            grown = _file_bytes(self._env) - reader.file_bytes
+            if grown > MARGIN_BYTES and grown > shutil.disk_usage(self._path).free:
+                _log.warning("a long read of the state was ended, because the disk fills up; add space", grown_mib=grown >> 20)
+                reader.close()
+
+    def grow_in_time(self) -> None:
+        """Enlarge the map long before it is full. Like `grow`."""
+        if (wanted := _map_for(self._map_bytes, _file_bytes(self._env))) > self._map_bytes:
+            self.grow(wanted)
 
     def renew(self) -> None:
         """Switch reads to the last checkpoint. Open scans end."""
@@ -235,6 +259,7 @@ class LmdbStore:
                 # durable.
                 self._end_readers()
                 self._env.close()
+            self._map_bytes = _map_for(self._map_bytes, self._data.stat().st_size)
             self._env = data_file.environment(self._data, self._map_bytes, readonly=False)
             self._txn = self._env.begin()
             self._record = self._read_record()
@@ -262,11 +287,10 @@ class LmdbStore:
         with translated(self._path):
             main = self._txn.stat()
             info = self._env.info()
-        pages = main["branch_pages"] + main["leaf_pages"] + main["overflow_pages"]
         return StoreStat(
             entries=main["entries"] - 1,
-            used_bytes=pages * main["psize"],
-            file_bytes=(info["last_pgno"] + 1) * main["psize"],
+            used_bytes=_used_bytes(self._txn),
+            file_bytes=_file_bytes(self._env),
             map_bytes=info["map_size"],
             index_durable=self._record.index,
         )
@@ -310,23 +334,34 @@ class LmdbStore:
 class DiskReader:
     """One read transaction for use in another thread; implements view.Source."""
 
-    def __init__(self, path: Path, txn: lmdb.Transaction[bytes], on_closed: Callable[[DiskReader], None]) -> None:
+    def __init__(self, path: Path, env: lmdb.Environment, on_closed: Callable[[DiskReader], None]) -> None:
+        self.file_bytes: Final = _file_bytes(env)  # when the reader began
         self._path = path
-        self._txn = txn
+        self._env = env
+        self._txn = env.begin()
         self._on_closed = on_closed
         self._lock = threading.Lock()  # held while LMDB works for the reader, so that `close` cannot interfere
-        self._items: Iterator[Pair] | None = None
+        self._pipe: CopyPipe | None = None
         self._closed = False
 
-    def read(self, count: int) -> list[Pair]:
-        """The next `count` pairs in key order; fewer at the end and where values are large. Raises StoreError."""
-        with self._lock:
+    def copy(self) -> Iterator[bytes]:
+        """A compacted data file, in pieces. LMDB writes it outside the interpreter lock. Raises StoreError; StoreFull if the
+        disk has no space for it."""
+        with self._lock, translated(self._path):
             self._require_open()
-            with translated(self._path):
-                if self._items is None:
-                    cursor = self._txn.cursor()
-                    self._items = cursor.iternext() if cursor.set_range(_FIRST_KEY) else iter(())
-                return _taken(self._items, count)
+            needed, free = _used_bytes(self._txn) + MARGIN_BYTES, shutil.disk_usage(self._path).free
+            if needed > max(free, 2 * MARGIN_BYTES):  # a small state is simply tried
+                raise StoreFull(f"{self._path}: a state image needs {needed >> 20} MiB, but {free >> 20} are free; add space")
+            self._pipe = CopyPipe()
+        yield from self._pipe.pieces(self._copy_to)
+
+    def _copy_to(self, fd: int) -> None:
+        with self._lock, translated(self._path):
+            self._require_open()
+            try:
+                self._env.copyfd(fd, compact=True, txn=self._txn)
+            finally:
+                self._require_open()  # the better explanation of a broken pipe
 
     def get(self, key: bytes) -> bytes | None:
         """Raises StoreError."""
@@ -351,16 +386,29 @@ class DiskReader:
             raise StoreClosed(f"{self._path}: the view of the state was closed")
 
     def close(self) -> None:
-        """Close the reader from any thread; may be called again. Waits for a running `read`, which takes some hundred
-        microseconds."""
-        with self._lock:
-            if self._closed:
-                return
-            self._closed = True
-            self._items = None
-            with suppress(lmdb.Error):
-                self._txn.abort()
+        """Close the reader from any thread; may be called again. Waits until a running call has read its page, or its MiB
+        of a copy."""
+        self._closed = True
+        if self._pipe is not None:
+            self._pipe.shut()
+        with self._lock, suppress(lmdb.Error):
+            self._txn.abort()
         self._on_closed(self)
+
+
+def _map_for(map_bytes: int, file_bytes: int) -> int:
+    while MAP_BYTES <= map_bytes < 2 * file_bytes:
+        map_bytes *= 2
+    return map_bytes
+
+
+def _used_bytes(txn: lmdb.Transaction[bytes]) -> int:
+    stat = txn.stat()
+    return (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"]
+
+
+def _file_bytes(env: lmdb.Environment) -> int:
+    return (env.info()["last_pgno"] + 1) * env.stat()["psize"]
 
 
 def _first_of_scan(txn: lmdb.Transaction[bytes], prefix: bytes, after: bytes) -> lmdb.Cursor[bytes] | None:

@@ -1,4 +1,7 @@
-"""Digests of the whole state at marked indexes, for comparing replicas.
+"""Digests of key ranges at marked indexes, for comparing replicas.
+
+From format 8 on, a marker names a range: a number of keys behind a given one. So no digest takes long or holds pages for long,
+however large the state is. Any other marker means the whole state.
 
 A mark is a view taken between two entries. A worker thread computes the digests one after the other, and the results of the
 last MARKS_MAX marks are kept. At most WAITING_MAX views wait at once, because each holds memory and pages. When there are more
@@ -10,30 +13,67 @@ Everything runs on the event loop, except the computation of digests.
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.errors import StoreError
+from keelfs.metaserver.store.overlay import GROUP_BYTES
+from keelfs.metaserver.store.pairs import Pair
 from keelfs.metaserver.store.view import View
 
 MARKS_MAX: Final = 16
 WAITING_MAX: Final = 3
+RANGE_KEYS: Final = 100_000
+
+#: The periodic marker before format 8.
+PERIODIC_WHOLE: Final = b"self-verification"
+
+_RANGE: Final = struct.Struct(">6s?I")  # the word, whether it is periodic, the number of keys; then the key
+_WORD: Final = b"range:"
+
+
+class KeyRange(NamedTuple):
+    after: bytes
+    is_periodic: bool = False  # the nodes report their digests to the leader
+    keys: int | None = None  # at most; `encode` chooses the number
+
+
+def encode(wanted: KeyRange) -> bytes:
+    """The payload of a marker."""
+    return _RANGE.pack(_WORD, wanted.is_periodic, RANGE_KEYS) + wanted.after
+
+
+def decode(payload: bytes) -> KeyRange:
+    """The range that a marker names."""
+    if not payload.startswith(_WORD) or len(payload) < _RANGE.size:
+        return KeyRange(b"", payload == PERIODIC_WHOLE)
+    _, is_periodic, keys = _RANGE.unpack_from(payload)
+    return KeyRange(payload[_RANGE.size :], is_periodic, keys)
+
+
+def shown(key: bytes) -> bytes:
+    """The part of a key that operators and logs may see: its kind and its number, but no file name."""
+    return key[:GROUP_BYTES]
 
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """`state` is the digest of all pairs (state_stream.py), `chain` that of all changes up to `index` (chain.py)."""
+    """`state` is the digest of the range's pairs (state_stream.py), `chain` that of all changes up to `index` (chain.py)."""
 
     index: int
     state: bytes
     chain: bytes
     keys: int
+    end: bytes  # the last key; empty if the range reaches the end of the state
 
 
 @dataclass(slots=True)
 class _Mark:
+    wanted: KeyRange = field(init=False)  # once it is reached
     done: asyncio.Event = field(default_factory=asyncio.Event)
     digest: StateDigest | None = None
     reason: str = ""
@@ -51,16 +91,15 @@ class Marks:
         self._current: View | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def add(self, view: View) -> None:
-        """Compute the digest of `view` when its turn comes, then close the view."""
+    def add(self, view: View, wanted: KeyRange) -> None:
+        """Compute the digest of a range of `view` when its turn comes, then close the view."""
         self.passed(view.index - 1)
         mark = self._marks.get(view.index)
         if mark is not None and (mark.done.is_set() or any(view.index == other.index for other in self._views())):
             view.close()
             return
-        if mark is None:
-            self._marks[view.index] = _Mark()
-            self._forget_oldest()
+        self._marks.setdefault(view.index, _Mark()).wanted = wanted
+        self._forget_oldest()
         self._waiting.append(view)
         if len(self._waiting) > WAITING_MAX:
             self._give_up(self._waiting.popleft(), "too many were marked after it")
@@ -86,6 +125,11 @@ class Marks:
             raise LookupError(f"there is no digest of the state at {index}: {mark.reason}")
         return mark.digest
 
+    def end_of(self, index: int) -> bytes:
+        """The last key of the range at this mark; empty if it is not known."""
+        mark = self._marks.get(index)
+        return mark.digest.end if mark is not None and mark.digest is not None else b""
+
     def passed(self, index: int) -> None:
         """Fail the requests for unmarked indexes up to `index`, which can no longer be marked."""
         marked = {view.index for view in self._views()}
@@ -107,13 +151,13 @@ class Marks:
         while self._waiting:
             view = self._current = self._waiting.popleft()
             try:
-                state, keys = await asyncio.to_thread(state_stream.digest_of, view.pairs())
+                digest = await asyncio.to_thread(_digest, view, self._marks[view.index].wanted)
             except StoreError as error:
                 self._give_up(view, str(error))
             except Exception as error:  # the requests fail; nothing else depends on it
                 self._give_up(view, f"{type(error).__name__}: {error}")
             else:
-                self._settle(view, StateDigest(view.index, state, view.digest, keys))
+                self._settle(view, digest)
             finally:
                 view.close()
                 self._current = None
@@ -133,3 +177,17 @@ class Marks:
     def _forget_oldest(self) -> None:
         while len(self._marks) > MARKS_MAX:
             self._marks.pop(min(self._marks)).settle(None, "too many were marked after it")
+
+
+def _digest(view: View, wanted: KeyRange) -> StateDigest:
+    """For a worker thread."""
+    last = b""
+
+    def pairs() -> Iterator[Pair]:
+        nonlocal last
+        for pair in view.pairs(wanted.after, wanted.keys):
+            last = pair[0]
+            yield pair
+
+    state, keys = state_stream.digest_of(pairs())
+    return StateDigest(view.index, state, view.digest, keys, last if keys == wanted.keys else b"")

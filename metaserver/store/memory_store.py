@@ -7,12 +7,13 @@ scan, which the real one leaves to the caller.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
 
 from keelfs.core.chain import DELETED, NO_DIGEST, fold
 from keelfs.metaserver.store.api import Incoming, check_applied, check_digest
 from keelfs.metaserver.store.errors import StoreClosed
+from keelfs.metaserver.store.overlay import Change
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.view import View
 
@@ -151,13 +152,9 @@ class _Pairs:
 
     def __init__(self, pairs: list[Pair]) -> None:
         self._pairs: list[Pair] | None = pairs
-        self._at = 0
 
-    def read(self, count: int) -> list[Pair]:
-        if self._pairs is None:
-            raise StoreClosed("the view of the state was closed")
-        self._at += count
-        return self._pairs[self._at - count : self._at]
+    def copy(self) -> None:
+        return None
 
     def get(self, key: bytes) -> bytes | None:
         return next((value for found, value in self.page(key, b"", 1) if found == key), None)
@@ -186,6 +183,12 @@ class IncomingPairs:
 
     def add(self, run: list[Pair]) -> None:
         self.values.update(run)
+
+    def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]]) -> None:
+        raise ValueError("a state in memory cannot be made from an LMDB file")
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.values.get(key)
 
     def finish(self) -> None:
         self.finished = True

@@ -6,7 +6,7 @@ Whether the transaction sees that checkpoint or the one before, the copied chang
 twice has no effect. Copying a dict of 20,000 keys takes 0.3 ms, of 200,000 (the limit) about 5 ms.
 
 Until a view is closed, LMDB cannot reuse the pages that it sees, so the file grows, and the copied values stay in memory.
-So a view whose reader may hang needs `close_when_stalled`.
+The store closes a view before that fills the disk. One whose reader may hang also needs `close_when_stalled`.
 """
 
 from __future__ import annotations
@@ -14,16 +14,19 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Final, Protocol
 
 from keelfs.core.write_buffer import merge
-from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES
-from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest, sorted_runs
-from keelfs.metaserver.store.pairs import Pair
+from keelfs.metaserver.store import state_copy, state_stream
+from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES, Change
+from keelfs.metaserver.store.pacing import RUN_KEYS, STRETCH_KEYS, rest, sorted_runs
+from keelfs.metaserver.store.pairs import RESERVED_BYTE, Pair
 
 #: Enough for most directories and files.
 _FIRST_PAGE: Final = 16
+#: Greater than the store's own keys, and less than all others.
+_BEFORE_ALL: Final = bytes([RESERVED_BYTE, 0xFF])
 #: A reader of the state that makes no progress for this long loses its transaction.
 STALL_S: Final = 900.0
 
@@ -31,8 +34,8 @@ STALL_S: Final = 900.0
 class Source(Protocol):
     """The data below the changes."""
 
-    def read(self, count: int) -> list[Pair]:
-        """The next pairs in order; empty at the end. Raises StoreError, also when closed."""
+    def copy(self) -> Iterator[bytes] | None:
+        """The data as an LMDB file, in pieces; None if there is no file. Raises StoreError, also during iteration."""
 
     def get(self, key: bytes) -> bytes | None:
         """The value, or None. Raises StoreError."""
@@ -45,8 +48,8 @@ class Source(Protocol):
 
 
 class View:
-    """Use either `pairs`, once and in one thread, or the methods of ReadTxn, by one thread at a time. Any thread may call
-    `close`."""
+    """Use either `pairs` or `copy`, once and in one thread, or the methods of ReadTxn, by one thread at a time. Any thread
+    may call `close`."""
 
     def __init__(self, source: Source, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
         """`changes` must belong to this view alone."""
@@ -58,12 +61,27 @@ class View:
         self._pages_read = 0
         self.is_closed = False
 
-    def pairs(self) -> Iterator[Pair]:
-        """All pairs in key order. Pauses at intervals for the event loop (pacing.py). Raises StoreError when closed
-        meanwhile."""
+    def pairs(self, after: bytes = b"", count: int | None = None) -> Iterator[Pair]:
+        """The first `count` pairs behind the key `after`, in order; by default all. Pauses at intervals for the event loop
+        (pacing.py). Raises StoreError when closed meanwhile."""
+        yield from islice(merge(self._changes_after(after), self._below(after)), count)
+        self._dissolve()
+
+    def copy(self) -> Iterator[bytes]:
+        """The chunks of a state image: as LMDB copies the state (state_copy.py), or else as pairs. Raises StoreError."""
+        if (file := self._source.copy()) is None:
+            yield from state_stream.encode(self.pairs())
+        else:
+            yield from state_copy.encode(file, self._changes_after(b""))
+            self._dissolve()
+
+    def _changes_after(self, after: bytes) -> Iterator[Change]:
+        for run in sorted_runs(self._changes):
+            yield from [(key, self._changes[key]) for key in run if key > after]
+            rest()
+
+    def _dissolve(self) -> None:
         changes = self._changes
-        upper = ((key, changes[key]) for key in chain.from_iterable(sorted_runs(changes)))
-        yield from merge(upper, self._below())
         while changes:  # bit by bit, as Overlay.dissolve
             for _ in range(min(len(changes), STRETCH_KEYS)):
                 changes.popitem()
@@ -121,8 +139,10 @@ class View:
                 rest()
             after, count = pairs[-1][0], STRETCH_KEYS
 
-    def _below(self) -> Iterator[Pair]:
-        while pairs := self._source.read(STRETCH_KEYS):
+    def _below(self, after: bytes) -> Iterator[Pair]:
+        after = max(after, _BEFORE_ALL)
+        while pairs := self._source.page(b"", after, RUN_KEYS):
             self._pages_read += 1
             yield from pairs
+            after = pairs[-1][0]
             rest()

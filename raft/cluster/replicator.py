@@ -15,10 +15,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import math
 import os
 import random
-import shutil
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -37,7 +35,7 @@ from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
-from keelfs.raft.image.transfer import ImageTransfer
+from keelfs.raft.image.transfer import ImageTransfer, free_bytes
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.log.identity import Identity, load_identity
@@ -273,8 +271,11 @@ class ClusterReplicator:
 
     def trim(self, index: int) -> None:
         if self._calls.stopped is None:
-            durable = min(index, self._state.index_durable)
-            self._driver.input(lambda: self._node.trim(durable, _free_bytes(self._directory)))
+            self._driver.input(self._trim, min(index, self._state.index_durable))
+
+    def _trim(self, index: int) -> None:
+        self._node.trim(index, free_bytes(self._directory))
+        self._images.trimmed(self._raft_log.base_index)
 
     @property
     def counters(self) -> SyncCounters:
@@ -346,7 +347,12 @@ class ClusterReplicator:
     def progress(self) -> Mapping[str, PeerProgress]:
         connected, peers = self._transport.connected(), self._node.peers
         return {
-            name: PeerProgress(name in connected, peers[name].match if name in peers else 0, self._transport.state_format(name))
+            name: PeerProgress(
+                name in connected,
+                peers[name].match if name in peers else 0,
+                self._transport.state_format(name),
+                self._images.progress(peers[name].catch_up if name in peers else None),
+            )
             for name in [member.name for member in self._events.membership.members]
             if name != self._options.name
         }
@@ -361,14 +367,6 @@ class ClusterReplicator:
         future: asyncio.Future[Any] = self._loop.create_future()
         self._driver.input(question, self._calls.add(partial(settle, future)))
         return await future
-
-
-def _free_bytes(directory: str) -> float:
-    """Infinite if it is not known."""
-    try:
-        return shutil.disk_usage(directory).free
-    except OSError:
-        return math.inf
 
 
 def _durable(raft_log: RaftLog) -> HelloState:

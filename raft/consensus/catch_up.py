@@ -18,15 +18,16 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class CatchUp:
-    """Entries after `index` are kept. `is_waiting`: the state image is being made or installed."""
+    """Entries after `index` are kept. `is_waiting`: the state image is being made or installed. `sent_bytes`: of that image."""
 
     index: int
     progress_at: float
     is_waiting: bool = False
+    sent_bytes: int = 0
 
     def answered(self, match: int, now: float) -> None:
         """The follower has answered, and its log is known to be equal up to `match`."""
         if match > self.index:
-            self.index, self.progress_at, self.is_waiting = match, now, False
+            self.index, self.progress_at, self.is_waiting, self.sent_bytes = match, now, False, 0
         elif self.is_waiting:
             self.progress_at = now

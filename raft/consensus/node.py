@@ -214,12 +214,12 @@ class RaftNode(Replication):
 
     def _kept_after(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
         """How far the log may be trimmed for this follower's sake. Gives up on it at the limits."""
-        catch_up, size = peer.catch_up, self.raft_log.size_bytes
+        catch_up, size, image = peer.catch_up, self.raft_log.size_bytes, self._images.newest()
         if catch_up is None:
             return index
         if self._clock() - catch_up.progress_at > self.timing.stalled_s:
             log.warning("the log is no longer kept for %s: it has made no progress for %g s", name, self.timing.stalled_s)
-        elif size > min(self.flow.catch_up_bytes, free_bytes):
+        elif size > min(max(self.flow.catch_up_bytes, image.size if image else 0), free_bytes):
             log.warning("the log is no longer kept for %s: it has %d MiB, above its limit or the free space", name, size >> 20)
         else:
             return catch_up.index
@@ -621,7 +621,8 @@ class RaftNode(Replication):
             return
         peer.offered = (newest.index, now)
         data = self._images.read(newest, message.offset, self.flow.image_piece_bytes)
-        peer.catch_up = CatchUp(newest.index, now, is_waiting=message.offset + len(data) >= newest.size)
+        sent = message.offset + len(data)
+        peer.catch_up = CatchUp(newest.index, now, is_waiting=sent >= newest.size, sent_bytes=sent)
         self.send(sender, ImagePiece(self.term, newest.index, newest.term, message.offset, data))
 
     # -- images: the follower's side -------------------------------------------------------------------------------------------

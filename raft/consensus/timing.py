@@ -65,5 +65,5 @@ class Flow:
     #: Leadership is transferred to a node whose state lacks at most this many entries: it serves nobody before it has them.
     transfer_lag: int = 16
     image_piece_bytes: int = 1 << 20
-    #: The log grows to at most this size for followers that catch up (catch_up.py).
+    #: The log grows to at most this size for followers that catch up (catch_up.py), or to that of their state image.
     catch_up_bytes: int = 16 << 30

@@ -2,6 +2,7 @@
 
 One directory, `images`, holds the newest complete state image and at most one that is being received. Rules:
 - State images are made only on demand: trimming the log depends on the durable state, not on a state image.
+- An image is removed when the log no longer continues it.
 - Worker threads make and verify files and replace the state. The node calls `newest`, `read`, `receive` and `write`, which do
   one small file operation each.
 - An installation is first recorded in the log (RaftLog.prepare_reset), so that a crash in the middle can be told from
@@ -15,15 +16,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
+import math
 import os
+import shutil
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.raft.api import StateMachine
+from keelfs.raft.api import ImageProgress, StateMachine
+from keelfs.raft.consensus.catch_up import CatchUp
 from keelfs.raft.consensus.messages import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.image.file import (
@@ -43,6 +49,7 @@ log = get_logger(__name__)
 
 DIRECTORY: Final = "images"
 SAVE_PREFIX: Final = "save-"  # prefix of the directories for `save`
+RETRY_S: Final = 5.0  # after an image could not be made
 
 
 class ImageOwner(Protocol):
@@ -89,6 +96,9 @@ class ImageTransfer:
         self._newest: tuple[ImageMeta, str] | None = None
         self._incoming: tuple[ImageMeta, IncomingImage] | None = None
         self._wanted = False
+        self._made_bytes = 0  # of the image that is wanted
+        self._checking = False
+        self._too_large: ImageMeta | None = None
         self._closing = False
         self._numbers = itertools.count(1)
         self._tasks = BackgroundTasks()
@@ -123,7 +133,8 @@ class ImageTransfer:
             log.warning("a state image cannot be read: %s", error)
             self._newest = None
             return b""
-        if offset + len(data) >= image.size:
+        if offset + len(data) >= image.size and not self._checking:
+            self._checking = True
             self._tasks.start(self._check_newest(*newest))
         return data
 
@@ -131,7 +142,13 @@ class ImageTransfer:
         if self._incoming is None or self._incoming[0] != image:
             self._drop_incoming()
             self._incoming = (image, IncomingImage(self._disk, self._directory, image))
-        return self._incoming[1].offset
+        offset = self._incoming[1].offset
+        if (needed := 2 * image.size - offset) > free_bytes(self._directory):  # the rest of the file, and the new state
+            if image != self._too_large:
+                log.warning("this node cannot catch up: its state image needs %d MiB of free space; add space", needed >> 20)
+            self._too_large = image
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._directory)
+        return offset
 
     def write(self, image: ImageMeta, offset: int, data: bytes) -> int:
         if self._incoming is None or self._incoming[0] != image:
@@ -150,6 +167,17 @@ class ImageTransfer:
 
     # -- for the replicator --------------------------------------------------------------------------------------------------
 
+    def progress(self, catch_up: CatchUp | None) -> ImageProgress | None:
+        """How far the image of this follower has come; None if it waits for none."""
+        if catch_up is not None and catch_up.sent_bytes and self._newest is not None:
+            return ImageProgress(catch_up.sent_bytes, self._newest[0].size)
+        return ImageProgress(self._made_bytes, 0) if catch_up is not None and catch_up.is_waiting else None
+
+    def trimmed(self, base_index: int) -> None:
+        """The log begins after this entry now."""
+        if self._newest is not None and self._newest[0].index < base_index:
+            self._replace(None)
+
     async def save(self) -> Path:
         """Write the current state to a file that the caller removes. Raises OSError, ReplicationError."""
         directory = os.path.join(self._directory, f"{SAVE_PREFIX}{next(self._numbers)}")
@@ -162,7 +190,7 @@ class ImageTransfer:
         await self._tasks.close()
         self._drop_incoming()
 
-    async def _write(self, directory: str) -> tuple[ImageMeta, str]:
+    async def _write(self, directory: str, *, counted: bool = False) -> tuple[ImageMeta, str]:
         capture = await self._state.capture()
         try:
             term, membership = await self._owner.place(capture.index)
@@ -171,26 +199,38 @@ class ImageTransfer:
                 self._identity.cluster_id, capture.index, term, membership, capture.digest, creator, time.time_ns()
             )
             path = os.path.join(directory, file_name(capture.index, term))
-            image = await asyncio.to_thread(write, self._disk, path, header, capture.chunks(), lambda: self._closing)
+            chunks = self._counted(capture.chunks()) if counted else capture.chunks()
+            image = await asyncio.to_thread(write, self._disk, path, header, chunks, lambda: self._closing)
         finally:
             capture.close()
         return image, path
 
+    def _counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        self._made_bytes = 0
+        for chunk in chunks:
+            self._made_bytes += len(chunk)
+            yield chunk
+
     async def _make(self) -> None:
         try:
-            meta, path = await self._write(self._directory)
-            self._replace(meta, path)
+            meta, path = await self._write(self._directory, counted=True)
+            self._replace((meta, path))
             log.info("a state image of entry %d was made for a follower: %d bytes", meta.index, meta.size)
         except (OSError, ValueError, ReplicationError) as error:
             log.warning("no state image for a follower that needs one: %s", error)
+            await asyncio.sleep(RETRY_S)
         finally:
             self._wanted = False
 
-    def _replace(self, meta: ImageMeta, path: str) -> None:
-        old, self._newest = self._newest, (meta, path)
-        if old is not None and old[1] != path:
+    def _replace(self, newest: tuple[ImageMeta, str] | None) -> None:
+        old, self._newest = self._newest, newest
+        if old is not None and (newest is None or old[1] != newest[1]):
             with contextlib.suppress(OSError):
-                self._disk.remove(old[1])
+                fd = self._disk.open(old[1])  # freeing a large file takes seconds, and happens when it is closed
+                try:
+                    self._disk.remove(old[1])
+                finally:
+                    asyncio.get_running_loop().run_in_executor(None, self._disk.close, fd)
 
     async def _check_newest(self, meta: ImageMeta, path: str) -> None:
         """A follower has received the whole file. Verify our copy, and remove it if it is damaged: it would fail every time."""
@@ -199,9 +239,9 @@ class ImageTransfer:
         except (OSError, ImageDamaged) as error:
             if self._newest == (meta, path):
                 log.warning("a state image on the disk is damaged; another one is created: %s", error)
-                self._newest = None
-                with contextlib.suppress(OSError):
-                    self._disk.remove(path)
+                self._replace(None)
+        finally:
+            self._checking = False
 
     async def _install(self, image: ImageMeta, incoming: IncomingImage) -> None:
         owner = self._owner
@@ -221,7 +261,7 @@ class ImageTransfer:
             log.exception("a state image could not be installed")
             owner.broken(Stopped(f"a state image could not be installed: {error!r}"))
             return
-        self._replace(image, path)
+        self._replace((image, path))
         owner.installed(image, header.membership, header.digest)
 
     async def _give_up(self, incoming: IncomingImage, reason: str, *, prepared: bool) -> None:
@@ -238,6 +278,14 @@ class ImageTransfer:
     def _check(self, path: str, image: ImageMeta, header: ImageHeader) -> None:
         if (header.index, header.term, header.cluster_id) != (image.index, image.term, self._identity.cluster_id):
             raise ImageDamaged(path, 0, f"a state image of entry {header.index} of cluster {header.cluster_id} begins")
+
+
+def free_bytes(directory: str) -> float:
+    """Infinite if it is not known."""
+    try:
+        return shutil.disk_usage(directory).free
+    except OSError:
+        return math.inf
 
 
 def _check_file(disk: Disk, path: str, checksum: bytes) -> None:

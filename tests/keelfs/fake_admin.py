@@ -45,6 +45,9 @@ class FakeCluster:
     clusters: dict[str, str] = field(default_factory=dict)
     disks: dict[str, str] = field(default_factory=dict)
     digests: dict[str, bytes] = field(default_factory=dict)
+    images: dict[str, admin_pb2.ImageProgress] = field(default_factory=dict)
+    ranges: int = 1  # the marker n ends at the key bytes([n])
+    wrong_in: int | None = None  # the only marker at which `digests` apply
     calls: list[str] = field(default_factory=list)
     refuse: Callable[[str], None] = lambda call: None
 
@@ -90,7 +93,7 @@ class FakeNode:
             read_only_reason=cluster.read_only.get(name, ""),
         )
 
-    def members(self) -> admin_pb2.MembersReply:
+    def members(self, *, at_leader: bool = False) -> admin_pb2.MembersReply:
         cluster = self._cluster
         leader, term = self._answer("members")
         cluster_id = cluster.clusters.get(self._name, CLUSTER)
@@ -107,6 +110,7 @@ class FakeNode:
                 reachable=m.name not in cluster.silent | cluster.cut,
                 match_index=cluster.last - lag,
                 lag=lag if leader == self._name else 0,
+                image=cluster.images.get(m.name),
             )
         return reply
 
@@ -116,10 +120,16 @@ class FakeNode:
     def promote_member(self, name: str) -> admin_pb2.MembersReply:
         return self._change("promote", lambda now: membership.promote(now, name))
 
+    def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
+        self._answer("mark")
+        return admin_pb2.MarkDigestReply(index=int.from_bytes(after) + 1, state_keys=7 * self._cluster.ranges)
+
     def digest(self, index: int, timeout_s: float) -> admin_pb2.DigestReply:
         self._answer("digest")
-        state = self._cluster.digests.get(self._name, b"same")
-        return admin_pb2.DigestReply(index=index, state=state, chain=b"chain", keys=7)
+        cluster = self._cluster
+        state = cluster.digests.get(self._name, b"same") if cluster.wrong_in in (None, index) else b"same"
+        end = bytes([index]) if index < cluster.ranges else b""
+        return admin_pb2.DigestReply(index=index, state=state, chain=b"chain", keys=7, end=end)
 
     def _change(self, call: str, change: Callable[[Membership], Membership]) -> admin_pb2.MembersReply:
         self._answer(call)

@@ -144,6 +144,22 @@ def test_time_is_over() -> None:
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
+def test_time_counts_only_without_progress() -> None:
+    cluster = FakeCluster.of("n1", learners=("n2",))
+    cluster.lags = {"n2": 40_000}
+
+    def image(done: int, size: int) -> object:
+        return lambda: cluster.images.update(n2=admin_pb2.ImageProgress(done_bytes=done << 20, size_bytes=size << 20))
+
+    steps = {1: image(1, 0), 9: image(2, 0), 17: image(1, 9), 25: image(9, 9), 50: cluster.images.clear}
+    told = promoted(cluster, steps | {58: lambda: cluster.lags.update(n2=20_000), 66: cluster.lags.clear})
+    assert "waiting: node n2 receives its state image: 1 of 9 MiB" in told
+    cluster = FakeCluster.of("n1", learners=("n2",))
+    cluster.lags = {"n2": 40_000}
+    with pytest.raises(ClientError, match="no progress within 10 s: node n2 receives"):
+        promoted(cluster, {1: image(1, 9)})
+
+
 def test_nobody_of_that_name() -> None:
     with pytest.raises(ClientError, match="no node 'n2'"):
         promoted(FakeCluster.of("n1"), {})
@@ -156,7 +172,7 @@ class ForgetsAtFirst:
         self._node = node
         self._times = times
 
-    def members(self) -> admin_pb2.MembersReply:
+    def members(self, *, at_leader: bool = False) -> admin_pb2.MembersReply:
         self._times -= 1
         return admin_pb2.MembersReply() if self._times >= 0 else self._node.members()
 

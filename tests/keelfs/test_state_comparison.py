@@ -7,7 +7,7 @@ from tests.keelfs.fake_admin import FakeCluster, FakeNode
 
 
 def compared(cluster: FakeCluster) -> Comparison:
-    return compare(FakeNode(cluster, "n1").members().members, 9, 1.0, cluster.connect)
+    return compare(FakeNode(cluster, "n1"), 1.0, cluster.connect)
 
 
 def differing(found: Comparison) -> list[str]:
@@ -18,7 +18,7 @@ def test_all_the_same() -> None:
     found = compared(FakeCluster.of("n1", "n2", learners=("n3",)))
     assert found.equal
     assert found.complete
-    assert (found.index, [node.state for node in found.nodes]) == (9, [b"same".hex()] * 3)
+    assert (found.index, [node.state for node in found.nodes]) == (1, [b"same".hex()] * 3)
 
 
 def test_the_minority_is_wrong() -> None:
@@ -48,3 +48,14 @@ def test_silence_is_no_majority() -> None:
     cluster = FakeCluster.of("n1", "n2", "n3", "n4", "n5")
     cluster.silent, cluster.digests = {"n3", "n4", "n5"}, {"n1": b"other"}
     assert differing(compared(cluster)) == ["n1", "n2"]
+
+
+def test_the_range_that_differs_is_named_and_the_rest_compared() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3", "n4")
+    cluster.ranges, cluster.wrong_in, cluster.digests, cluster.silent = 5, 3, {"n2": b"other"}, {"n4"}
+    found = compared(cluster)
+    assert (found.differences, differing(found)) == ((("02", "03", ("n2",)),), ["n2"])
+    assert [node.keys for node in found.nodes] == [35, 35, 35, 0]
+    assert found.nodes[0].state == found.nodes[2].state != found.nodes[1].state
+    assert cluster.calls.count("n4 digest") == 1
+    assert compare(FakeNode(cluster, "n1"), 1.0, cluster.connect, after=b"\3").equal

@@ -16,7 +16,7 @@ from keelfs.core import codec, keys
 from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
 from keelfs.metaserver.replica.applier import CAPTURES_MAX, Applier, Proposal
-from keelfs.metaserver.store import state_stream, view
+from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.api import Store
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreError, StoreFull
@@ -226,7 +226,7 @@ async def test_asking_for_indexes_that_never_come_is_bounded(node: Node) -> None
     assert all(isinstance(result, LookupError) for result in results)
 
 
-async def test_captures_are_bounded_in_number_and_end_when_they_stall(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_captures_are_bounded_in_number(layered: Node) -> None:
     layered.apply(3)
     captures = [await layered.applier.capture() for _ in range(CAPTURES_MAX)]
     with pytest.raises(OSError, match="already") as refused:
@@ -235,11 +235,6 @@ async def test_captures_are_bounded_in_number_and_end_when_they_stall(layered: N
     captures[0].close()
     captures[0].close()
     (await layered.applier.capture()).close()
-    monkeypatch.setattr(view, "STALL_S", 0.0)
-    capture = await layered.applier.capture()
-    await until(lambda: capture.closed)
-    with pytest.raises(OSError, match="closed"):
-        list(capture.chunks())
 
 
 async def test_an_installed_state_is_the_other_nodes_at_its_index(node: Node, other: Node) -> None:

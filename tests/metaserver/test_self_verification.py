@@ -9,7 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from keelfs.metaserver.replica.self_verification import JITTER, MARKER, SelfVerification
+from keelfs.core import codec
+from keelfs.core.cluster import formats
+from keelfs.metaserver.replica import self_verification
+from keelfs.metaserver.replica.self_verification import JITTER, SelfVerification
+from keelfs.metaserver.store import marks
 from keelfs.raft.api import PeerProgress
 from keelfs.raft.errors import NotLeader
 from tests.waiting import let_pass_async, until
@@ -17,6 +21,7 @@ from tests.waiting import let_pass_async, until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 VOTERS = frozenset({"n1", "n2", "n3"})
+MARKER = b"self-verification"  # as 0.2 knows it
 
 
 @dataclass
@@ -26,6 +31,8 @@ class Cluster:
     voters: frozenset[str] = VOTERS
     reachable: frozenset[str] = VOTERS
     refusing: bool = False
+    reports: dict[str, bytes] = field(default_factory=lambda: dict.fromkeys(VOTERS, b"same"))
+    marked: object = lambda index, payload: None
     markers: list[bytes] = field(default_factory=list)
     reported: list[tuple[int, bytes]] = field(default_factory=list)
 
@@ -40,24 +47,36 @@ class Cluster:
         if self.refusing:
             raise NotLeader(None)
         self.markers.append(payload)
+        self.marked(len(self.markers), payload)
         return len(self.markers)
 
     def report_state(self, index, digest):
         self.reported.append((index, digest))
 
     def state_reports(self, index):
-        return dict.fromkeys(self.voters, b"same")
+        return self.reports
 
 
+@dataclass
 class Applier:
+    """And its store. The marker n ends the range n."""
+
+    ranges: int
+
     async def state_digest(self, index):
         if index > 100:
             raise LookupError("too long ago")
-        return SimpleNamespace(state=b"digest of %d" % index)
+        return marks.StateDigest(index, b"same", b"", 1, b"key %d" % index if index % self.ranges else b"")
+
+    def get(self, key):
+        return codec.encode_counter(formats.KEY_RANGES) if self.ranges > 1 else None
+
+    def stat(self):
+        return SimpleNamespace(entries=self.ranges * marks.RANGE_KEYS - 1)
 
 
-def made(cluster, leads=lambda: True, interval_s=0.001):
-    return SelfVerification(Applier(), cluster, "n1", leads, random.Random(1), interval_s)
+def made(cluster, leads=lambda: True, interval_s=0.001, ranges=1):
+    return SelfVerification(Applier(ranges), Applier(ranges), cluster, "n1", leads, random.Random(1), interval_s)
 
 
 async def run_during(verification, waiting):
@@ -102,32 +121,46 @@ async def test_every_node_reports_what_it_digests_at_its_own_markers_only():
     for index, payload in ((7, MARKER), (8, b""), (101, MARKER), (9, MARKER)):
         verification.marked(index, payload)
     await until(lambda: len(cluster.reported) == 2)
-    assert sorted(cluster.reported) == [(7, b"digest of 7"), (9, b"digest of 9")]
+    assert sorted(cluster.reported) == [(7, b"same"), (9, b"same")]
     await verification.close()
 
 
-async def test_damage_that_was_met_hurries_one_comparison():
+async def test_damage_that_was_met_hurries_one_pass():
     cluster = Cluster()
-    verification = made(cluster, interval_s=3600.0)
-    others = len(asyncio.all_tasks())
-    for _ in range(3):
-        verification.hurry()
-    made(cluster, interval_s=0.0).hurry()  # self-verification is off
-    await until(lambda: len(asyncio.all_tasks()) == others)
-    assert cluster.markers == [MARKER]
+    verification = made(cluster, interval_s=3600.0, ranges=3)
+
+    async def hurry():
+        for _ in range(3):
+            verification.hurry()
+            await until(lambda: len(cluster.markers) >= 3)
+        await let_pass_async(0.03, "no further range follows")
+
+    await run_during(verification, hurry())
+    assert len(cluster.markers) == 3
 
 
-async def test_the_nodes_do_not_do_it_at_the_same_moment(monkeypatch):
-    slept = []
+async def test_a_new_leader_continues_the_pass():
+    cluster = Cluster(markers=[marks.encode(marks.KeyRange(b"", is_periodic=True))])
+    verification = made(cluster, ranges=3)
+    cluster.marked = verification.marked
+    verification.marked(1, cluster.markers[0])
+    await run_during(verification, until(lambda: len(cluster.markers) >= 4))
+    assert [marks.decode(one).after for one in cluster.markers[:4]] == [b"", b"key 1", b"key 2", b""]
 
-    async def sleep(seconds):
-        slept.append(seconds)
-        if len(slept) == 50:
-            raise asyncio.CancelledError
 
-    verification = made(Cluster(voters=frozenset({"n1"})), interval_s=100.0)
-    monkeypatch.setattr("keelfs.metaserver.replica.self_verification.asyncio.sleep", sleep)
-    with pytest.raises(asyncio.CancelledError):
-        await verification.run()
-    assert 100 * (1 - JITTER) <= min(slept) < 90
-    assert 110 < max(slept) <= 100 * (1 + JITTER)
+@pytest.mark.parametrize(("reports", "named"), [({}, None), ({"n1": b"same", "n2": b"other"}, ["n2"])])
+async def test_a_missing_report_is_no_difference_and_another_digest_is(monkeypatch, reports, named):
+    errors = []
+    log = SimpleNamespace(error=lambda text, **facts: errors.append(facts), info=lambda text, **facts: None)
+    monkeypatch.setattr(self_verification, "_log", log)
+    monkeypatch.setattr(self_verification, "PATIENCE_S", 0.0)
+    cluster = Cluster(reports=reports)
+    await run_during(made(cluster, ranges=3), until(lambda: len(cluster.markers) >= 2))
+    assert errors[:1] == ([{"index": 1, "keys": ".." + b"key 1".hex(), "unlike_the_leader": named}] if named else [])
+
+
+async def test_a_pass_takes_the_interval_and_its_pauses_vary():
+    verification = made(Cluster(), interval_s=1000.0, ranges=10)
+    pauses = [verification.pause_s() for _ in range(50)]
+    assert 100 * (1 - JITTER) <= min(pauses) < 90
+    assert 110 < max(pauses) <= 100 * (1 + JITTER)

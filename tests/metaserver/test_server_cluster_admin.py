@@ -12,6 +12,7 @@ from fake_cluster import CLUSTER_ID, cluster
 from stream_peer import serving
 from test_server_admin import refused
 
+from keelfs.metaserver.store import marks
 from keelfs.protos import admin_pb2
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
@@ -139,6 +140,22 @@ async def test_a_single_node_shows_itself_and_has_no_members_to_change(tmp_path)
         index = (await stub.MarkDigest(admin_pb2.MarkDigestRequest())).index
         digest = await stub.Digest(admin_pb2.DigestRequest(index=index, timeout_ms=5000))
         assert (digest.index, len(digest.chain)) == (index, 16)
+
+
+async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):
+    monkeypatch.setattr(marks, "RANGE_KEYS", 3)
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        for number in range(7):
+            await peer.create(b"secret%d" % number)
+        request, replies = admin_pb2.MarkDigestRequest(in_ranges=True), []
+        while not replies or replies[-1].end:
+            request.follows = (await stub.MarkDigest(request)).index
+            replies.append(await stub.Digest(admin_pb2.DigestRequest(index=request.follows)))
+            request.after = replies[-1].end
+        assert {reply.keys for reply in replies[:-1]} == {3}
+        assert sum(reply.keys for reply in replies) == len(list(harness.server.store.full_scan()))
+        assert not [reply for reply in replies if b"secret" in reply.end]
 
 
 async def test_a_single_node_gives_an_image_that_can_be_read(tmp_path):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.admin.node.image_download import download
-from keelfs.admin.node.node_directory import explained, install_image, is_node, open_image
+from keelfs.admin.node.node_directory import explained, install_image, is_node
 from keelfs.admin.node.state_comparison import compare
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -30,7 +30,6 @@ from keelfs.core.snapshots import history
 from keelfs.metaserver.replica import log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
-from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import raft_pb2
 from keelfs.raft.local import LocalOptions, LocalReplicator
@@ -48,7 +47,7 @@ if TYPE_CHECKING:
     Advance = Callable[[int, int], None]
 
 
-_COMPARE_S: Final = 600.0
+_COMPARE_S: Final = 600.0  # for each range of keys
 
 #: Log segments for a stopped node are small, because only repairs are written.
 _SEGMENT_BYTES: Final = 4 << 20
@@ -105,16 +104,10 @@ class LiveCluster:
 
     def held_now(self, slices: set[int]) -> set[int]:
         """Reads only the extents, from a new state image of the leader, which is at least as new as any other node."""
-        found: set[int] = set()
-        with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made, self._leader() as client:
-            file = Path(made) / "image"
-            download(client.save_image(), file)
-            with open_image(file) as reader:
-                for run in state_stream.decode(reader.chunks()):
-                    for key, value in run:
-                        if chunk := history.chunk_of(key, value):
-                            found.update(one.slice for one in extents.slices(chunk) if one.slice in slices)
-        return found
+        with self._leader() as client, LiveCluster(client, self._connect).view(lambda count, size: None) as view:
+            pairs = (pair for prefix in (keys.CHUNK, keys.VERSION) for pair in view.txn.scan(prefix))
+            chunks = filter(None, (history.chunk_of(*pair) for pair in pairs))
+            return {one.slice for chunk in chunks for one in extents.slices(chunk) if one.slice in slices}
 
     def carry_out(self, op: Repair) -> None:
         if not self._compared:
@@ -144,7 +137,7 @@ class LiveCluster:
         members = self._client.members().members
         if len(members) < 2:
             return
-        found = compare(members, self._client.mark_digest(), _COMPARE_S, self._connect)
+        found = compare(self._client, _COMPARE_S, self._connect)
         if not found.equal:
             wrong = ", ".join(node.name for node in found.nodes if node.differs)
             raise ClientError(

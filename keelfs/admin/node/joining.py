@@ -6,6 +6,8 @@ Every step may be repeated: the same command continues after a crash or a timeou
 from __future__ import annotations
 
 import errno
+import math
+import re
 import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 CLOSE: Final = 1000  # entries that a learner may lack before its promotion is requested; the leader decides
 UNHEARD_OF_S: Final = 2.0  # how long the answering node may not know a node that was just added
 _POLL_S: Final = 0.2
+_TELL_S: Final = 30.0
 _LATER: Final = (errno.EAGAIN, errno.EBUSY)
 
 
@@ -70,12 +73,14 @@ def promote(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Make a learner a voter as soon as it has caught up. Raises ClientError, with exit code UNAVAILABLE after a timeout."""
+    """Make a learner a voter as soon as it has caught up. Raises ClientError, with exit code UNAVAILABLE after `timeout_s`
+    without progress."""
     until = clock() + timeout_s
     heard_of = clock() + UNHEARD_OF_S
-    told = ""
+    told, told_s = "", 0.0
+    image, least_lag = None, math.inf
     while True:
-        reply = leader.members()
+        reply = leader.members(at_leader=True)
         member = find(reply, name)
         if member is None:
             # Any node may answer, and one that has just started may not know the new member yet.
@@ -96,16 +101,31 @@ def promote(
                     if error.errno not in _LATER and error.exit_code != ExitCode.UNAVAILABLE:
                         raise
                     waits = str(error)
+            if member.HasField("image"):
+                # A node reports no progress while it installs, so only the leader gives up on it.
+                if member.image != image or 0 < member.image.size_bytes == member.image.done_bytes:
+                    until = clock() + timeout_s
+                image, least_lag, waits = member.image, math.inf, _image_text(name, member.image)
+            elif 0 < member.lag < least_lag:
+                until, least_lag = clock() + timeout_s, member.lag
         if clock() >= until:
             raise ClientError(
-                f"node {name} was not promoted within {timeout_s:g} s: {waits}. It stays a learner; try again later",
+                f"node {name} made no progress within {timeout_s:g} s: {waits}. It stays a learner; try again later",
                 exit_code=ExitCode.UNAVAILABLE,
             )
-        kind = waits.split(" lacks ")[0]
-        if kind != told:
-            told = kind
+        kind = re.split(" lacks |: ", waits)[0]
+        if kind != told or clock() >= told_s + _TELL_S:
+            told, told_s = kind, clock()
             tell(f"waiting: {waits}")
         sleep(_POLL_S)
+
+
+def _image_text(name: str, image: admin_pb2.ImageProgress) -> str:
+    if not image.size_bytes:
+        return f"the leader makes a state image for node {name}: {image.done_bytes >> 20} MiB"
+    if image.done_bytes < image.size_bytes:
+        return f"node {name} receives its state image: {image.done_bytes >> 20} of {image.size_bytes >> 20} MiB"
+    return f"node {name} installs its state image"
 
 
 def find(cluster: admin_pb2.MembersReply, name: str) -> admin_pb2.MemberStatus | None:

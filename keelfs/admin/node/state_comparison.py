@@ -1,18 +1,20 @@
-"""Checks that all nodes of a cluster hold the same state, by comparing their digests at one index.
+"""Checks that all nodes of a cluster hold the same state, by comparing their digests of one range of keys after the other.
 
-The leader logs a marker; every node digests its state at that index, while later entries are applied. Rules:
-- The digests cover the whole state and the chain of changes. Equal states with different chains are a difference too.
+For each range the leader logs a marker; every node digests the range at that index, while later entries are applied. Rules:
+- The digests cover the range and the chain of changes. Equal states with different chains are a difference too.
 - When digests differ, the largest group of equal ones is considered right and the other nodes are reported. A tie has no right
   side.
-- A node that does not answer says nothing about its state; it is reported as well.
+- A node that does not answer says nothing about its state; it is reported as well, and not asked again.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from hashlib import blake2b
+from typing import TYPE_CHECKING, NamedTuple
 
 from keelfs.base.errors import ClientError
 
@@ -36,10 +38,22 @@ class NodeDigest:
     differs: bool = False
 
 
+class Difference(NamedTuple):
+    """A range between the beginnings of two keys, in hexadecimal; "" is the start or the end of the state."""
+
+    after: str
+    end: str
+    nodes: tuple[str, ...]
+
+
 @dataclass(frozen=True, slots=True)
 class Comparison:
+    """All ranges so far. `index`: the marker of the last one. `end`: where that ends; empty at the end of the state."""
+
     index: int
     nodes: tuple[NodeDigest, ...]
+    differences: tuple[Difference, ...] = ()
+    end: bytes = b""
 
     @property
     def equal(self) -> bool:
@@ -53,31 +67,50 @@ class Comparison:
 
 
 def compare(
-    members: Sequence[admin_pb2.MemberStatus],
-    index: int,
+    client: AdminClient,
     timeout_s: float,
     connect: Callable[[str], AbstractContextManager[AdminClient]],
+    after: bytes = b"",
+    advance: Callable[[Comparison, int], None] = lambda so_far, state_keys: None,
 ) -> Comparison:
-    """The digests of these members at the marker `index`."""
-    with ThreadPoolExecutor(max(len(members), 1), "digest") as pool:
-        found = list(pool.map(lambda member: _ask(member, index, timeout_s, connect), members))
-    return Comparison(index, tuple(judged(found)))
+    """Compare the keys behind `after`. Each node has `timeout_s` for each range. `advance` is called after each, with the
+    approximate number of all keys. Raises ClientError if no marker can be logged."""
+    mark = client.mark_digest(0, after)  # first, because it waits for a leader
+    nodes = tuple([NodeDigest(one.name, one.admin, one.voter, "", "", 0) for one in client.members(at_leader=True).members])
+    found = Comparison(0, nodes, end=after)
+    with ExitStack() as stack, ThreadPoolExecutor(max(len(nodes), 1), "digest") as pool:
+        clients = [stack.enter_context(connect(node.admin)) for node in nodes]
+        while True:
+            asked = [pool.submit(_ask, *one, mark.index, timeout_s) for one in zip(clients, found.nodes, strict=True)]
+            found = _with_range(found, mark.index, [one.result() for one in asked])
+            advance(found, mark.state_keys)
+            if not found.end or not any(node.state for node in found.nodes):
+                return found
+            mark = client.mark_digest(mark.index, found.end)
 
 
-def _ask(
-    member: admin_pb2.MemberStatus, index: int, timeout_s: float, connect: Callable[[str], AbstractContextManager[AdminClient]]
-) -> NodeDigest:
+def _ask(client: AdminClient, node: NodeDigest, index: int, timeout_s: float) -> admin_pb2.DigestReply | str:
+    """The digest, or why there is none."""
     try:
-        with connect(member.admin) as node:
-            reply = node.digest(index, timeout_s)
+        return node.why or client.digest(index, timeout_s)
     except ClientError as error:
-        return NodeDigest(member.name, member.admin, member.voter, "", "", 0, str(error))
-    return NodeDigest(member.name, member.admin, member.voter, reply.state.hex(), reply.chain.hex(), reply.keys)
+        return str(error)
 
 
-def judged(found: Sequence[NodeDigest]) -> list[NodeDigest]:
-    """The same comparison with `differs` set."""
-    counts = Counter((node.state, node.chain, node.keys) for node in found if node.state)
+def _with_range(before: Comparison, index: int, answers: Sequence[admin_pb2.DigestReply | str]) -> Comparison:
+    counts = Counter((one.state, one.chain, one.keys, one.end) for one in answers if not isinstance(one, str))
     best = counts.most_common(2)
     right = best[0][0] if best and (len(best) == 1 or best[0][1] > best[1][1]) else None
-    return [replace(node, differs=bool(node.state) and (node.state, node.chain, node.keys) != right) for node in found]
+    nodes, wrong = [], []
+    for node, one in zip(before.nodes, answers, strict=True):
+        if isinstance(one, str):
+            nodes.append(replace(node, state="", chain="", keys=0, why=one))
+            continue
+        if (one.state, one.chain, one.keys, one.end) != right:
+            wrong.append(node.name)
+        state = blake2b(bytes.fromhex(node.state) + one.state, digest_size=32).digest() if node.state else one.state
+        differs = node.differs or node.name in wrong
+        nodes.append(replace(node, state=state.hex(), chain=one.chain.hex(), keys=node.keys + one.keys, differs=differs))
+    end = best[0][0][-1] if best else before.end
+    differences = (Difference(before.end.hex(), end.hex(), tuple(wrong)),) if wrong else ()
+    return Comparison(index, tuple(nodes), before.differences + differences, end)

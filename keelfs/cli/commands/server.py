@@ -102,7 +102,7 @@ class JobOptions:
     heading: ClassVar[str] = "Background jobs"
 
     verify_interval: Annotated[
-        str, typer.Option(help="How often the nodes of a cluster compare their whole states; 0 = never.")
+        str, typer.Option(help="The time in which the nodes of a cluster compare all keys once; 0 = never.")
     ] = "6h"
     backup_check: Annotated[
         str, typer.Option(help="How often to check whether a backup of a volume's metadata is due; 0 = never.")

@@ -23,7 +23,7 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the n
 def promote(
     name: NameArgument,
     server: ServerArgument = "",
-    timeout: Annotated[str, typer.Option(help="How long to wait until the node has caught up.")] = "1m",
+    timeout: Annotated[str, typer.Option(help="How long to wait while the node makes no progress.")] = "1m",
     admin_at: AdminOption = "",
 ) -> None:
     """Make a learner a voter when it has caught up."""

@@ -33,7 +33,7 @@ def add(
     promote: Annotated[
         bool, typer.Option("--promote", help="Wait until the node runs and has caught up, then make it a voter.")
     ] = False,
-    timeout: Annotated[str, typer.Option(help="How long --promote waits.")] = "10m",
+    timeout: Annotated[str, typer.Option(help="How long --promote waits while the node makes no progress.")] = "10m",
 ) -> None:
     """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
     from keelfs.admin.node import joining

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
 from keelfs.admin.node.state_comparison import Comparison, compare
 from keelfs.admin_client import admin, asked
-from keelfs.base.console import emit_json, emit_table, show
+from keelfs.base.console import emit_json, emit_table, say, show
+from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
+from keelfs.base.terminal import progress
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 
 _GRACE_S = 5.0  # the node's own deadline is to end first, with a better message
+_SHOWN: Final = 10  # ranges that differ
 
 
 def describe(found: Comparison) -> dict[str, Any]:
@@ -24,21 +27,37 @@ def describe(found: Comparison) -> dict[str, Any]:
         "equal": found.equal,
         "complete": found.complete,
         "nodes": [asdict(node) for node in found.nodes],
+        "differences": [one._asdict() for one in found.differences],
     }
 
 
 def verify(
     server: ServerArgument = "",
-    timeout: Annotated[str, typer.Option(help="How long to wait for each node.")] = "10m",
+    timeout: Annotated[str, typer.Option(help="How long to wait for each node and range of keys.")] = "10m",
+    after: Annotated[str, typer.Option(metavar="KEY", help="Continue an interrupted comparison after this key.")] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Compare the states of all nodes. Exit code 1: they differ, 3: a node did not answer."""
     timeout_s = parse_duration(timeout)
-    with asked(server, admin_at) as client:
-        index = client.mark_digest()
-        members = client.members().members
-    found = compare(members, index, timeout_s, lambda at: admin(at, timeout_s=timeout_s + _GRACE_S, target=server))
+    try:
+        start = reached = bytes.fromhex(after)
+    except ValueError:
+        raise ClientError(f"--after takes a key in hexadecimal, not {after!r}", exit_code=ExitCode.USAGE) from None
+    with asked(server, admin_at) as client, progress("comparing keys") as bar:
+        task = bar.add_task("comparing keys", total=None)
+
+        def advance(so_far: Comparison, state_keys: int) -> None:
+            nonlocal reached
+            if so_far.complete and so_far.equal:
+                reached = so_far.end
+            bar.update(task, completed=max(node.keys for node in so_far.nodes), total=state_keys or None)
+
+        try:
+            found = compare(client, timeout_s, lambda at: admin(at, timeout_s + _GRACE_S, target=server), start, advance)
+        finally:
+            if reached:
+                say(f"the nodes are equal up to key {reached.hex()}; to continue there, add: --after {reached.hex()}")
     if as_json:
         emit_json(describe(found))
     else:
@@ -53,6 +72,8 @@ def _show(found: Comparison) -> None:
     ]
     emit_table(f"at index {found.index}", ("node", "digest", "keys", ""), rows)
     silent = [node.name for node in found.nodes if not node.state]
+    for one in found.differences[:_SHOWN]:
+        show(f"keys from {one.after or 'the start'} to {one.end or 'the end'} differ on {', '.join(one.nodes)}")
     if not found.equal:
         wrong = ", ".join(node.name for node in found.nodes if node.differs)
         show(f"the state of {wrong} differs. Remove each such node, and add it again with an empty directory")
