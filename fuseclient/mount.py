@@ -179,7 +179,7 @@ async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> M
     router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
     connect = MetaClient.connect if config.worker is None else config.worker.connect
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
-    return await connect(config.url, name, access=config.access, options=attach, router=router)
+    return await connect(config.url, name, access=config.access, options=attach, router=router, node=config.node)
 
 
 async def _serve_parts(

@@ -29,15 +29,22 @@ def make_certificates(certs: Path, nodes: Iterable[LocalNode]) -> None:
 
 
 def found_cluster(
-    plan: LocalPlan, programs: Mapping[str, Program], connect: Callable[[str], AbstractContextManager[AdminClient]]
+    plan: LocalPlan,
+    programs: Mapping[str, Program],
+    connect: Callable[[str], AbstractContextManager[AdminClient]],
+    learners: int = 0,
 ) -> None:
-    """On the first node; the others join it. All run and vote on return. Raises ProgramError, ClientError."""
+    """On the first node; the others join it. All run on return, and all but the last `learners` vote. Raises ProgramError,
+    ClientError."""
     found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
-    start_and_join(plan, programs, connect)
+    start_and_join(plan, programs, connect, learners)
 
 
 def start_and_join(
-    plan: LocalPlan, programs: Mapping[str, Program], connect: Callable[[str], AbstractContextManager[AdminClient]]
+    plan: LocalPlan,
+    programs: Mapping[str, Program],
+    connect: Callable[[str], AbstractContextManager[AdminClient]],
+    learners: int = 0,
 ) -> None:
     """The same, when the first node has its data already."""
     first, *rest = plan.nodes
@@ -51,5 +58,5 @@ def start_and_join(
         for node in rest:
             joining.add(leader, plan.data(node), plan.settings(node))
         start_all([programs[node.name] for node in rest])
-        for node in rest:
+        for node in rest[: len(rest) - learners]:
             joining.promote(leader, node.name, PATIENCE_S)

@@ -664,6 +664,7 @@ class SessionStatus(_message.Message):
     CACHE_GROUP_FIELD_NUMBER: _builtins.int
     CACHE_GROUP_MEMBERS_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
+    PROXY_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     client: _builtins.str
     volume: _builtins.str
@@ -680,6 +681,8 @@ class SessionStatus(_message.Message):
     cache_group_members: _builtins.int
     claim: _builtins.str
     """NAMESPACE/NAME, if it has mounted the directory of a claim of Kubernetes"""
+    proxy: _builtins.str
+    """the node through which it is connected; empty if that is the leader"""
     def __init__(
         self,
         *,
@@ -697,10 +700,11 @@ class SessionStatus(_message.Message):
         cache_group: _builtins.str = ...,
         cache_group_members: _builtins.int = ...,
         claim: _builtins.str = ...,
+        proxy: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "cache_group", b"cache_group", "cache_group_members", b"cache_group_members", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "claim", b"claim", "client", b"client", "connected", b"connected", "identity", b"identity", "open_files", b"open_files", "results_kept", b"results_kept", "session", b"session", "silent_ms", b"silent_ms", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "cache_group", b"cache_group", "cache_group_members", b"cache_group_members", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "claim", b"claim", "client", b"client", "connected", b"connected", "identity", b"identity", "open_files", b"open_files", "proxy", b"proxy", "results_kept", b"results_kept", "session", b"session", "silent_ms", b"silent_ms", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -181,12 +181,15 @@ class Open(_message.Message):
     EXPIRES_S_FIELD_NUMBER: _builtins.int
     INSECURE_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
     frame: _builtins.bytes
     """the mount's first frame"""
     identity: _builtins.str
     address: _builtins.str
     expires_s: _builtins.float
     insecure: _builtins.bool
+    node: _builtins.str
+    """the proxy's name, for people to read"""
     @_builtins.property
     def certificate(self) -> Global___Certificate: ...
     def __init__(
@@ -198,10 +201,11 @@ class Open(_message.Message):
         expires_s: _builtins.float = ...,
         insecure: _builtins.bool = ...,
         certificate: Global___Certificate | None = ...,
+        node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "certificate", b"certificate", "expires_s", b"expires_s", "frame", b"frame", "identity", b"identity", "insecure", b"insecure"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "certificate", b"certificate", "expires_s", b"expires_s", "frame", b"frame", "identity", b"identity", "insecure", b"insecure", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -109,14 +109,19 @@ class Cluster:
         store: str = "",
         env: Mapping[str, str] | None = None,
         plan: LocalPlan | None = None,
+        learners: int = 0,
     ) -> None:
         """`options`: of each server. `store`: of the volume; a directory in `home` without one. `env`: variables that mounts
-        need, such as the store's credentials. `plan`: where the nodes are, if not all on this machine's loopback."""
+        need, such as the store's credentials. `plan`: where the nodes are, if not all on this machine's loopback. `learners`:
+        so many of the last nodes do not vote."""
         home.chmod(0o755)  # other users walk through it in the permission tests
         self.home = home
+        self.learners = learners
         self.store = store or f"file://{home}/objects"
         self.founded = count > 1 or plan is not None
-        self.plan = plan or (local_plan.plan(home, count) if self.founded else _one_server(home))
+        self.plan = plan or (
+            (local_plan.load(home) or local_plan.make_cluster(home, count)) if self.founded else _one_server(home)
+        )
         self.env = {**os.environ, **(self.plan.client_env if self.founded else {}), **(env or {})}
         # Sessions end soon; but among several nodes, one that was killed may take a while on a busy machine.
         self.options = ("--session-ttl", "20s" if self.founded else "10s", "--delete-delay", "0s", *options)
@@ -180,7 +185,7 @@ class Cluster:
         files = self.plan.client_tls
         note = own_certificates.Note(str(files.ca), str(files.cert), str(files.key))
         own_certificates.remember([address for node in self.plan.nodes for address in (node.listen, node.admin)], note)
-        found_cluster(self.plan, self.nodes, self.connect)
+        found_cluster(self.plan, self.nodes, self.connect, self.learners)
 
     def start_nodes(self, names: Iterable[str] = ()) -> None:
         """All, or these, at once."""
@@ -262,6 +267,12 @@ class Cluster:
         """What `keelfs status --json` says."""
         found: dict[str, Any] = json.loads(self.keelfs("status", self.address, "--json").stdout)["server"]
         return found
+
+    def proxy_of(self, mount: str) -> str | None:
+        """The node that serves a mount for the leader; empty if the leader does; None if the leader has no stream of it."""
+        with self.admin(self.leader()) as leader:
+            own = [one for one in leader.status().sessions if f":{self.home / mount} (" in one.client and one.connected]
+        return own[0].proxy if own else None
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""

@@ -175,13 +175,14 @@ class WorkerSession:
         access: Access,
         options: pb.Attach,
         router: type[Router] | None,
+        node: str,
         *,
         is_on_trial: bool,
     ) -> None:
         self.session = RecordedSession(records, is_on_trial=is_on_trial)
         self.repeated = RepeatedChanges(records, self.session)
         self.meta = MetaClient(
-            url, name, self.session, access=access, options=options, router=router, intercept=self.repeated.intercept
+            url, name, self.session, access=access, options=options, router=router, node=node, intercept=self.repeated.intercept
         )
         #: The unanswered changes of earlier workers.
         self.inherited: list[tuple[pb.Request, _Answer]] = []

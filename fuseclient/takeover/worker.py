@@ -140,10 +140,10 @@ class Worker:
             raise
 
     async def connect(
-        self, url: VolumeUrl, name: str, *, access: Access, options: pb.Attach, router: type[Router] | None
+        self, url: VolumeUrl, name: str, *, access: Access, options: pb.Attach, router: type[Router] | None, node: str
     ) -> MetaClient:
         """Like `MetaClient.connect`, but resumes the session of an earlier worker."""
-        self._session = WorkerSession(self.records, url, name, access, options, router, is_on_trial=self._is_on_trial)
+        self._session = WorkerSession(self.records, url, name, access, options, router, node, is_on_trial=self._is_on_trial)
         await self._session.attach()
         return self._session.meta
 

@@ -110,7 +110,9 @@ async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
     leases = config.leases and not config.read_only
     # Transient, for a gateway: `keelfs gc` need not spare the objects of its unfinished uploads after a crash.
     options = pb.Attach(consistency=CONSISTENCY[config.consistency], transient=config.transient and not leases)
-    return await MetaClient.connect(url, name, access=config.access, options=options, router=Router if leases else None)
+    return await MetaClient.connect(
+        url, name, access=config.access, options=options, router=Router if leases else None, node=config.node
+    )
 
 
 async def top_of_grant(config: Config) -> VolumeUrl:

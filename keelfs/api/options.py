@@ -40,6 +40,7 @@ class Options(TypedDict, total=False):
     upload_limit: int | str  # bytes a second
     download_limit: int | str
     consistency: Literal["local", "session", "strong"]
+    prefer_node: str
     prefetch: bool
     leases: bool  # take exclusive leases: changes return before they are durable
     tls_ca: str | os.PathLike[str]
@@ -84,6 +85,7 @@ def config_of(url: str, options: Options) -> Config:
             store=site.store_limits(),
             prefetch=options.get("prefetch", True),
             consistency=site.consistency,
+            node=site.prefer_node,
             squash=Squash(site.squash),
             access=_access(parsed, site, options),
             keys=_keys(site, options),

@@ -42,6 +42,7 @@ from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.placement import AUTO
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access
 from keelfs.client.squash import Squash
@@ -77,6 +78,7 @@ class ClientConfig:
     store: StoreLimits = field(default_factory=StoreLimits)
     prefetch: bool = True  # load what programs will probably read next
     consistency: str = "session"
+    node: str = AUTO  # see Placement.wish
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: Access = field(default_factory=Access)
     keys: KeySource | None = None  # of an encrypted volume

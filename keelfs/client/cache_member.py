@@ -19,6 +19,7 @@ from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.placement import AUTO
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 
@@ -54,7 +55,7 @@ async def serve(config: CacheConfig, ready: Callable[[], None]) -> None:
 async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGroup:
     """Start the parts of a member; `stack` shuts them down. Raises ClientError."""
     name = f"{socket.gethostname()}: cache of {config.group.name} (process {os.getpid()})"
-    meta = await MetaClient.connect(config.url, name, access=config.access)
+    meta = await MetaClient.connect(config.url, name, access=config.access, node=AUTO)
     stack.push_async_callback(meta.close)
     if config.access.tls is not None:
         stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)

@@ -77,6 +77,11 @@ class VolumeUrl:
             raise _wrong(text, f"{volume!r} cannot be a volume's name (1 to 63 letters, digits, '.', '_' and '-')")
         return cls(_addresses(text, authority), volume, _subdir(text, subdir))
 
+    @property
+    def may_name_snapshot(self) -> bool:
+        """Only the servers know for sure."""
+        return b"@" in self.subdir or b".snapshots" in self.subdir.split(b"/")
+
     def __str__(self) -> str:
         tail = "/" + quote_from_bytes(self.subdir, safe=_PLAIN_PATH) if self.subdir else ""
         return f"{SCHEME}{','.join(map(str, self.addresses))}/{self.volume}{tail}"

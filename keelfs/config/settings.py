@@ -69,6 +69,7 @@ class Settings(BaseSettings):
     attr_cache: str = "1s"
     entry_cache: str = "1s"
     consistency: str = "session"
+    prefer_node: str = "auto"  # or "leader", or the address of a node
     squash: str = "none"
     driver: str = "kernel"
     takeover: bool = False  # mounts have a holder

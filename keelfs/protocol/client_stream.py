@@ -3,7 +3,8 @@
     data_received -> Deframer -> ServerFrame -> the receiver          in one call, no task and no wake-up per frame
 
 Call `connect`, `attach` and `start`. Frames that arrive before `start` sets a receiver are kept. A stream ends once; the
-receiver gets a Disconnected, whatever the cause. docs/internals/client-protocol.md describes the protocol.
+receiver gets a Disconnected, whatever the cause. If the end `stays`, the connection takes another `attach`.
+docs/internals/client-protocol.md describes the protocol.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 NODE_URI: Final = "keelfs:node:"
 _WRITE_HIGH_BYTES: Final = 4 << 20
+_LEAVE_S: Final = 1.0
 
 
 class NotANode(FormatError):
@@ -79,8 +81,17 @@ class ClientStream(asyncio.Protocol):
             raise Disconnected(cause=NotANode("its certificate belongs to the cluster, but not to a node"))
         return stream
 
+    @property
+    def stays(self) -> bool:
+        """Whether the stream has ended, and the node waits for another attach on this connection."""
+        end = self._ended.end if self._ended is not None else None
+        return end is not None and end.stays and not self._gone.done()
+
     async def attach(self, attach: pb.Attach) -> pb.Attached:
         """Open or resume a session. Raises Disconnected."""
+        if self.stays:
+            self._receiver, self._early, self._ended = None, [], None
+            self._attached = asyncio.get_running_loop().create_future()
         try:
             self.write(pb.ClientFrame(attach=attach).SerializeToString())
             return await self._attached
@@ -107,10 +118,21 @@ class ClientStream(asyncio.Protocol):
         if self._ended is None:
             self._transport.write(PING)
 
+    def mute(self) -> None:
+        """Deliver no more events."""
+        self._receiver = None
+
     def abort(self) -> None:
         """End the stream without notifying the server or the receiver."""
         self._receiver = None
         self._finish(Disconnected())
+        self._transport.abort()
+
+    async def leave(self) -> None:
+        """Tell the node that the client has dropped its caches, and close the connection."""
+        self.write(pb.ClientFrame(leaves=True).SerializeToString())
+        await asyncio.wait([self._gone], timeout=_LEAVE_S)  # the node closes it; an abort could drop the frame
+        await self.close()
 
     async def close(self) -> None:
         """Abort the stream and wait until the connection is closed."""
@@ -163,7 +185,8 @@ class ClientStream(asyncio.Protocol):
         if self._ended is not None:
             return
         self._ended = ended
-        self._transport.abort()
+        if not self.stays:
+            self._transport.abort()
         if not self._attached.done():
             self._attached.set_exception(ended)
             self._attached.exception()  # retrieved, because the caller may be gone

@@ -209,6 +209,7 @@ async def sessions(
             volume=names.get(session.volume, str(session.volume)),
             claim=claims.marked(txn, session.root).claim,
             connected=session.stream is not None,
+            proxy=session.stream.proxy if session.stream is not None else "",
             silent_ms=int(leader_state.sessions.silent_s(session) * 1000),
             open_files=leader_state.tables.open_files.count_of_session(session.id),
             cache_group=group,

@@ -90,8 +90,10 @@ class Leadership:
             return False
         return formats.of_state(store) >= formats.PROXIES and mirror.find(store) is None
 
-    def proxy(self) -> SessionStreams | None:
-        """The handler for streams that any node may serve."""
+    def proxy(self, *, if_in_use: bool) -> SessionStreams | None:
+        """The handler for streams that any node may serve. `if_in_use`: only if it has some."""
+        if if_in_use and (self.proxy_state is None or not len(self.proxy_state.streams)):
+            return None
         if self.proxy_state is None and self.may_proxy():
             self.proxy_state = ProxyState(self._resources, lambda: self.leader)
             self.proxy_state.begin()

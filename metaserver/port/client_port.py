@@ -61,7 +61,7 @@ _REFUSED: Final = (
 class Proxying(Protocol):
     """The part of Leadership that concerns proxies."""
 
-    def proxy(self) -> SessionStreams | None: ...
+    def proxy(self, *, if_in_use: bool) -> SessionStreams | None: ...
     def downlinks(self) -> Downlinks | None: ...
 
 
@@ -116,8 +116,9 @@ class FramedListener(Listener):
     def _proxy_for(self, raw: bytes) -> SessionStreams | None:
         with contextlib.suppress(wire.FrameError):
             attach = wire.decode_frame(raw).attach
-            if self.proxying is not None and attach.any_node and attach.acknowledges and not attach.relayed:
-                return self.proxying.proxy()
+            may_be_proxied = (attach.any_node or attach.any_proxy) and attach.acknowledges and not attach.relayed
+            if self.proxying is not None and may_be_proxied:
+                return self.proxying.proxy(if_in_use=not attach.any_node)
         return None
 
 
@@ -272,7 +273,9 @@ class _Connection(asyncio.Protocol):
         self._waiting = self._loop.create_task(body)
 
     async def _attach(self, raw: bytes) -> None:
-        self._opening.is_served = True
+        if self._streams is not None and self._session is not None:  # the next stream may be with other SessionStreams
+            self._streams.forget_former(self._session.id)
+        self._session, self._opening.is_served = None, True
         begun = await self._port.begin(raw, self._caller)
         self._waiting, self._opening.is_served = None, False
         if isinstance(begun, Ending):
@@ -378,7 +381,7 @@ class _Connection(asyncio.Protocol):
         if self._waiting is not None:
             self._waiting.cancel()
         self._leave()
-        self._waiting = self._session = None
+        self._waiting = None
         self._held.clear()
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
         self._transport.resume_reading()

@@ -143,7 +143,7 @@ class _Downlink:
         shown = _verified(m.certificate.ca, m.certificate.expires_s, *m.certificate.roots) if m.certificate.expires_s else None
         caller = Caller(m.identity, m.address, m.expires_s, insecure=m.insecure, certificate=shown)
         self._channels[item.id] = channel = _Channel(self._leader, self._link, item.id, self._channels)
-        self._leader.tasks.start(channel.attach(m.frame, caller, self._watcher_of))
+        self._leader.tasks.start(channel.attach(m, caller, self._watcher_of))
 
     def take(self, item: link_pb2.LinkItem) -> None:
         if (channel := self._channels.get(item.id)) is not None:
@@ -261,13 +261,13 @@ class _Channel:
     def _is_open(self) -> bool:
         return self._channels.get(self._number) is self
 
-    async def attach(self, raw: bytes, caller: Caller, watcher_of: Callable[[int], Stream]) -> None:
-        begun = await self._streams.begin(raw, caller, watcher_of)
+    async def attach(self, opening: link_pb2.Open, caller: Caller, watcher_of: Callable[[int], Stream]) -> None:
+        begun = await self._streams.begin(opening.frame, caller, watcher_of)
         if isinstance(begun, Ending):
             self._end(begun)
             return
         self._attached = _, stream = begun
-        stream.wake = self._wake
+        stream.wake, stream.proxy = self._wake, opening.node
         if self._is_open:
             self._flush()
         else:

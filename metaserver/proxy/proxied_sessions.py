@@ -98,7 +98,7 @@ class ProxiedSessions:
             return None
         if (uplink := await self._linked()) is None:
             return self._without_leader(attach, permit)
-        channel = Channel(uplink, _opening(attach, connected))
+        channel = Channel(uplink, _opening(attach, connected, self._resources.config.name))
         try:
             first = await channel.first
             if first is None or first.HasField("end"):
@@ -248,10 +248,10 @@ class ProxiedSessions:
             self._proxy.interest.evict(change.session, directory, files, heard)
 
 
-def _opening(attach: meta_pb2.Attach, connected: Caller) -> link_pb2.Open:
+def _opening(attach: meta_pb2.Attach, connected: Caller, node: str) -> link_pb2.Open:
     """The leader checks the mount's token and grant itself."""
     frame = meta_pb2.ClientFrame(attach=attach).SerializeToString()
-    made = link_pb2.Open(frame=frame, identity=connected.identity, address=connected.address)
+    made = link_pb2.Open(frame=frame, identity=connected.identity, address=connected.address, node=node)
     made.expires_s, made.insecure = connected.expires_s, connected.insecure
     if (shown := connected.certificate) is not None:
         made.certificate.CopyFrom(link_pb2.Certificate(ca=shown.ca, expires_s=shown.expires_s, roots=shown.roots))

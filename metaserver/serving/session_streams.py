@@ -354,10 +354,13 @@ class SessionStreams:
             self._former.pop(stream.session, None)
 
     def _renew(self, stream: Stream) -> None:
-        """Renew a lease. The client has dropped the caches of its former streams, so only its kernel's are left to expire."""
         if (forwarded := self._forwarded.get(stream)) is None or not forwarded.renew(stream):
             self._renewals.ask(stream)
-        for former in self._former.pop(stream.session, ()):
+        self.forget_former(stream.session)
+
+    def forget_former(self, session: int) -> None:
+        """The client has dropped the caches of its former streams, so only its kernel's are left to expire."""
+        for former in self._former.pop(session, ()):
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
     def fence(self, number: int, why: str) -> None:

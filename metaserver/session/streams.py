@@ -93,6 +93,7 @@ class Stream(Outbox):
         self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
         self.bit = 0  # 1 << slot
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy
+        self.proxy = ""  # the name of that node
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it

@@ -96,6 +96,7 @@ SESSION = {
     "client": str,
     "volume": str,
     "connected": bool,
+    "proxy": str,
     "silent_ms": int,
     "open_files": int,
     "results_kept": int,

@@ -49,6 +49,17 @@ def failover(stage: Stage) -> list[Path]:
     return []
 
 
+def killed_proxy(stage: Stage) -> list[Path]:
+    """Of the first mount, which moves to another node, and back. Not in EVENTS, because it needs a stage with proxies."""
+    cluster = stage.cluster
+    wait_for(lambda: cluster.proxy_of("one") == "n4", "the mount to be at its node")
+    cluster.kill("n4")
+    wait_for(lambda: cluster.proxy_of("one") not in ("n4", None), "the mount to move")
+    cluster.start_nodes(["n4"])
+    wait_for(lambda: cluster.proxy_of("one") == "n4", "the mount to return")
+    return []
+
+
 def killed_mount(stage: Stage) -> list[Path]:
     """The second one: what features hold open is at the first."""
     stage.cluster.kill_mount("two")

@@ -28,13 +28,26 @@ class Stage:
     """A server, a volume with a trash, and two mounts of it. With a `directory`, all places are in it, and a token confines the
     first mount to it."""
 
-    def __init__(self, home: Path, directory: str = "", *, takeover: bool = False, group: bool = False, nodes: int = 1) -> None:
-        """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group."""
+    def __init__(
+        self,
+        home: Path,
+        directory: str = "",
+        *,
+        takeover: bool = False,
+        group: bool = False,
+        nodes: int = 1,
+        proxied: bool = False,
+    ) -> None:
+        """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group. `proxied`: there are
+        three voters and a learner, n4. That one serves the first mount, and n2 all other clients."""
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
         self.directory = directory
-        self.cluster = Cluster(home, nodes, env=CREDENTIALS)
+        self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied))
+        if proxied:
+            self._options += ("--prefer-node", self.cluster.place("n4").listen)
+            self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen
         self._numbers = itertools.count(1)
         self.held = contextlib.ExitStack()  # what ends before the mounts
         self._servers = contextlib.ExitStack()  # and after them
@@ -95,7 +108,8 @@ class Stage:
         patch = self.held.enter_context(pytest.MonkeyPatch.context())
         for name, value in CREDENTIALS.items():  # for imported objects
             patch.setenv(name, value)
-        return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}"))
+        node = self.cluster.env.get("KEELFS_PREFER_NODE", "auto")
+        return self.held.enter_context(Volume(f"{self.cluster.url}/{self.directory}", prefer_node=node))
 
     @functools.cached_property
     def gateway(self) -> Gateway:

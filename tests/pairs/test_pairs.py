@@ -26,12 +26,16 @@ from tests.pairs.events import (
     Event,
     another_store,
     compaction_of_all,
+    compression,
     failover,
     garbage_collection,
+    killed_mount,
+    killed_proxy,
     killed_server,
     killed_worker,
     new_keys,
     start_mirror,
+    sync_and_back,
 )
 from tests.pairs.features import (
     FEATURES,
@@ -184,6 +188,41 @@ def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: 
         for event in (killed_worker, *events):
             happen(shared, event, in_use)
         wait_for(lambda: [one["cache_group_members"] for one in shared.cluster.status()["sessions"]].count(2) == 2, "the group")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
+def test_events_while_everything_is_in_use_at_proxies(home: Path, directory: str) -> None:
+    with Stage(home, directory, takeover=True, group=not directory, proxied=True) as stage:
+        stage.start()
+        wait_for(lambda: [stage.cluster.proxy_of(name) for name in ("one", "two")] == ["n4", "n2"], "the mounts' nodes")
+        in_use = use_all(stage)
+        for event in (killed_proxy, failover, killed_worker, killed_mount, compression, sync_and_back, compaction_of_all):
+            happen(stage, event, in_use)
+
+
+@pytest.mark.soak
+def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> None:
+    with Stage(home, proxied=True) as stage:
+        stage.start()
+        cluster, place = stage.cluster, stage.place("set")
+        stage.volume.create_snapshot("set", "v1")
+        url = f"{cluster.url}/set@v1"
+        before = cluster.mount("before", url=url)
+        wait_for(lambda: cluster.proxy_of("before") == "n2", "the mount's node")
+        cluster.kill("n1", "n3")
+        during = cluster.mount("during", url=url)
+        with (during / "file").open("rb") as kept:
+            assert (before / "file").read_bytes() == place.contents
+            cluster.kill("n2")
+            for top in (before, during):  # at the learner now
+                assert not (top / "missing").exists()
+                assert (top / "file").read_bytes() == place.contents
+            cluster.start_nodes(["n1", "n2", "n3"])
+            wait_for(lambda: None not in map(cluster.proxy_of, ("before", "during")), "the leader to know both mounts")
+            os.posix_fadvise(kept.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            assert kept.read() == place.contents
+        place.check()
 
 
 @pytest.mark.soak

@@ -4,7 +4,8 @@ Every member is asked directly, in parallel, with a short deadline: one node's r
 of an unhealthy cluster may disagree. Rules:
 - The members are those that the leader names, or without a leader those of the answer with the highest term.
 - A node is the leader when it says so and no other node that answers claims to lead in a higher term.
-- Learners are shown and do not count, as in the cluster. One that has caught up should be promoted.
+- Learners are shown and do not count, as in the cluster. One that has caught up should be promoted, unless there are three
+  or five voters: then it is there to serve mounts.
 - An overdue backup of a volume's metadata is a problem of the cluster.
 - So is a node's certificate that expires within a week. A session's is only a warning.
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
@@ -250,7 +251,8 @@ def judge(view: ClusterView) -> Verdict:
     for node in view.voters:
         problems += _of_voter(node, view.leader)
     problems += _of_volumes(view)
-    problems += [_without_vote(node.name) for node in view.nodes if not node.voter and _has_caught_up(node)]
+    if len(view.voters) < 3 or not len(view.voters) % 2:
+        problems += [_without_vote(node.name) for node in view.nodes if not node.voter and _has_caught_up(node)]
     problems += [certificate_use.expiring(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
     problems += view.wrong_clocks
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK

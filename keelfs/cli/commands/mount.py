@@ -41,7 +41,7 @@ SETTINGS: Final = frozenset(
     (
         *("cache_dir", "cache_size", "cache_free", "buffer_size", "attr_cache", "entry_cache"),
         *("store_timeout", "upload_limit", "download_limit", "data_processes"),
-        *("consistency", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
+        *("consistency", "prefer_node", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
     )
@@ -80,6 +80,10 @@ class ReadOptions:
     entry_cache: Annotated[str, typer.Option(help="How long the kernel caches names.", show_default="1s")] = ""
     consistency: Annotated[
         str, typer.Option(help="Consistency of reads at a mirror: local, session or strong.", show_default="session")
+    ] = ""
+    prefer_node: Annotated[
+        str,
+        typer.Option(metavar="NODE", help="Node that serves this mount: auto, leader or its HOST:PORT.", show_default="auto"),
     ] = ""
 
 
@@ -192,6 +196,7 @@ def mount(
             attr_ttl_s=parse_duration(reads.attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(reads.entry_cache or defaults.entry_cache),
             consistency=reads.consistency or defaults.consistency,
+            node=reads.prefer_node or defaults.prefer_node,
             squash=users.parsed(),
             driver=driver or defaults.driver,
             access=defaults.access(parsed.addresses),

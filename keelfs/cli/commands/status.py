@@ -263,7 +263,7 @@ def show_sessions(sessions: Sequence[admin_pb2.SessionStatus]) -> None:
                     f"{s.volume} (claim {s.claim})" if s.claim else s.volume,
                     s.identity or "-",
                     s.client,
-                    "yes" if s.connected else "no",
+                    f"via {s.proxy}" if s.proxy else "yes" if s.connected else "no",
                     f"{s.silent_ms} ms",
                     s.open_files,
                 )

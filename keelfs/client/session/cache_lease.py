@@ -43,6 +43,10 @@ class CacheLease:
     def is_renewing(self) -> bool:
         return self._asked_s is not None
 
+    def is_refused(self, now_s: float) -> bool:
+        """Whether a renewal has waited for longer than it would be good for."""
+        return self._asked_s is not None and now_s >= self._asked_s + self._trusted_s
+
     def used(self) -> None:
         """The stream has delivered an answer, which may be cached."""
         self.lapses_s = self._until_s

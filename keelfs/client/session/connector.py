@@ -2,6 +2,7 @@
 
 - A lost stream is not an error: the session is resumed (dialer.py finds the node, redial.py decides when and in which order),
   and unanswered requests are sent again.
+- A client moves by itself when a better node would serve it (placement.py).
 - A session that has expired is woken: only its locks and holds are lost. If the server no longer has it, the client attaches
   with a new one. Then requests that may have taken effect, or that depend on the old one (commits of data), fail with EIO.
 - If the server denies access DENIALS times in a row, the client gives the session up, and all requests fail with EACCES. It
@@ -26,6 +27,7 @@ from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.dialer import Dialer, Found, NotFound
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, LOST, RECONNECTED, SessionEvents
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
+from keelfs.client.session.placement import AUTO, LEADER
 from keelfs.client.session.receiver import FrameReceiver
 from keelfs.client.session.redial import AFTER_DENIAL, AFTER_LOSS
 from keelfs.client.session.refusals import refusal
@@ -64,6 +66,7 @@ class Connector:
         self._receiver = receiver
         self._events = events
         self._clock = clock
+        self._rng = rng
         self._timeouts = timeouts
         self._attachment = Attachment()  # the last one
         self._backoff = Backoff(AFTER_LOSS, rng=rng)
@@ -119,6 +122,7 @@ class Connector:
 
     async def _run(self, stream: ClientStream) -> None:
         """Serve this stream and its successors until `close`."""
+        reviews = [asyncio.create_task(self._review())] if self._dialer.placement.wish != LEADER else []
         try:
             while True:
                 answered = self._receiver.answered
@@ -127,36 +131,64 @@ class Connector:
                     return
                 if self._receiver.answered != answered:  # a node that accepts streams and answers nothing is no success
                     self._backoff.reset()
-                stream = await self._redial(outcome) if isinstance(outcome, StreamEnded) else await self._fail_over(outcome)
+                stream = await (
+                    self._redial(outcome, stream) if isinstance(outcome, StreamEnded) else self._fail_over(outcome, stream)
+                )
         except ClientError as error:
             _log.error("the volume can no longer be used", url=str(self._url), why=str(error))
             self._give_up(str(error), errno.EACCES if self._denials else errno.EIO)
         except Exception:
             _log.exception("the metadata client has failed", url=str(self._url))
             self._give_up("the metadata client has failed; see the log")
+        finally:
+            for review in reviews:
+                review.cancel()
+            await stream.close()
 
-    async def _redial(self, ended: StreamEnded) -> ClientStream:
+    async def _review(self) -> None:
+        """Move to a better node: a new one, one that is back, or away from a new leader. Clients do so at different times."""
+        every_s = self._timeouts.review_s if self._dialer.placement.wish == AUTO else self._timeouts.return_s
+        while True:
+            await self._clock.sleep(every_s * self._rng.uniform(0.5, 1.5))
+            node = await self._dialer.better_node() if self._receiver.connected else None
+            if node is not None and not self._sender.is_detaching:
+                self._receiver.stop(StreamEnded(StreamEnd.MOVING, f"it moves to {node}", hint=node))
+
+    async def _redial(self, ended: StreamEnded, last: ClientStream) -> ClientStream:
         """Open another stream, however long it takes. Raises ClientError if that is impossible."""
+        is_planned = last.stays or ended.end is StreamEnd.MOVING
+        if not is_planned:
+            await last.close()
         if ended.end is StreamEnd.REPLACED and not self._dialer.recently_abandoned():
             raise ClientError("Another process has taken over this session.")
         self._receiver.drop_lease()
         self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
         if ended.end is StreamEnd.SESSION_OVER:
             self._become_dormant(str(ended))
+        elif is_planned:
+            _log.info("the session gets a new stream", url=str(self._url), why=str(ended))
+            self._backoff.reset()
+            self._events.reset.emit(LOST)
         else:
             _log.warning("the connection to the metadata service is lost", url=str(self._url), why=str(ended))
             self._events.reset.emit(LOST)
+        if last.stays:
+            return await self._search_again(self._dialer.current, last)
+        if is_planned:
+            await last.leave()
+        if ended.verdict and self._dialer.placement.spreads:  # the node works, and need not lead
+            return await self._search_again(self._dialer.current)
         if ended.hint is None:
             self._dialer.lost()
         return await self._search_again(ended.hint)
 
-    async def _fail_over(self, found: Found) -> ClientStream:
+    async def _fail_over(self, found: Found, last: ClientStream) -> ClientStream:
         """Continue with another node, which leads while the one in use does not answer."""
+        await last.close()
         _log.warning("the metadata server does not answer, another one leads", url=str(self._url), leader=str(found.address))
         self._events.reset.emit(LOST)  # first: it adds the holds of cached opens
         if not self._session.holds_only(found.attach.open_inodes):  # another inode was opened since that attach
-            await found.stream.close()
-            return await self._redial(StreamEnded(StreamEnd.LOST, "another node leads", hint=found.address))
+            return await self._redial(StreamEnded(StreamEnd.LOST, "another node leads", hint=found.address), found.stream)
         return await self._continue_with(found, self._session.id)
 
     async def _search_first(self) -> Found:
@@ -172,14 +204,14 @@ class Connector:
                     raise self._refusal(failed) from None
             await self._clock.sleep(self._backoff.next())
 
-    async def _search_again(self, hint: Address | None) -> ClientStream:
+    async def _search_again(self, hint: Address | None, last: ClientStream | None = None) -> ClientStream:
         while True:
             await self._clock.sleep(self._backoff.next())
             session = self._session.id
             try:
-                found = await self._dialer.search(first=hint)
+                found = await self._dialer.search(first=hint, last=last)
             except NotFound as failed:
-                hint = None
+                hint = last = None
                 await self._search_failed(failed, had_session=bool(session))
             else:
                 return await self._continue_with(found, session)
@@ -239,7 +271,6 @@ class Connector:
         self._sender.follow(attachment)
         self._events.attached.emit(attachment)
         self._session.accepted(found.attached)
-        self._dialer.learn(found.attached.addresses, found.attached.sessions)
 
     # the end of a session
 

@@ -1,8 +1,9 @@
-"""Finds the leader among all known nodes and attaches to it.
+"""Finds a node that serves the session, and attaches to it: the leader, or a proxy if placement.py allows that.
 
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
               no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
+- A client that spreads tries the nodes in the order of their rank.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
 - After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only make more work.
@@ -22,8 +23,9 @@ from typing import Final, NamedTuple
 
 from keelfs.base.clock import Clock
 from keelfs.base.errors import ClientError
-from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
-from keelfs.client.session.redial import Endpoints, Round
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
+from keelfs.client.session.placement import LEADER, Placement
+from keelfs.client.session.redial import LEARNED_MAX, Endpoints, Round
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import Address, parse_address
@@ -34,6 +36,7 @@ SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
 ABANDONED_FOR_S: Final = 60.0  # an attempt cancelled longer ago than this cannot take effect any more
 _NO_SESSION: Final = 2**63 - 1  # no session ever has this number
+_NO_SESSION_AT_LEADER: Final = 2**61  # nor this one, about which a proxy has to ask the leader
 
 
 class Found(NamedTuple):
@@ -93,16 +96,19 @@ class Dialer:
         access: Access,
         clock: Clock,
         timeouts: Timeouts,
+        placement: Placement,
     ) -> None:
         self.access = access
+        self.placement = placement
+        self.is_proxied = False  # the node in use does not lead
         self._clock = clock
         self._attach_message = attach_message
         self._timeouts = timeouts
         self._endpoints = Endpoints(named)
         self._abandoned_at_s = float("-inf")
         self._current: Address | None = None
-        self.sessions = 0  # of the cluster, about
-        self.crowd_s = 0.0  # how much longer an answer may take because of them
+        self._lost: Address | None = None  # the node in use, if it has failed
+        self.crowd_s = 0.0  # how much longer an answer may take because of the cluster's other sessions
 
     @property
     def has_others(self) -> bool:
@@ -123,7 +129,12 @@ class Dialer:
     def learn(self, texts: Iterable[str], sessions: int) -> None:
         """Take a node's list of the cluster, and its number of sessions. Ignores malformed addresses, and those that `access`
         refuses."""
-        self.sessions, self.crowd_s = sessions, min(sessions * SESSION_S, CROWD_MAX_S)
+        self.placement.sessions, self.crowd_s = sessions, min(sessions * SESSION_S, CROWD_MAX_S)
+        if found := self._usable(texts):
+            self._endpoints.learn(found)
+            self.placement.nodes = tuple(found[:LEARNED_MAX])
+
+    def _usable(self, texts: Iterable[str]) -> list[Address]:
         found = []
         for text in texts:
             try:
@@ -132,29 +143,83 @@ class Dialer:
                 continue
             if self.access.refusal(address) is None:
                 found.append(address)
-        if found:
-            self._endpoints.learn(found)
+        return found
 
     def lost(self) -> None:
         """The node in use does not serve any more: try the others first."""
         if self._current is not None:
             self._endpoints.demote(self._current)
+        self._lost = self._current
 
-    async def search(self, *, first: Address | None = None, others_only: bool = False) -> Found:
-        """Try every node, starting with `first`. `others_only` excludes the one in use. Raises NotFound."""
+    async def search(
+        self, *, first: Address | None = None, others_only: bool = False, last: ClientStream | None = None
+    ) -> Found:
+        """Try every node, starting with `first`. `others_only`: look for another leader than the node in use. `last`: the
+        stream that has ended, if `first` is its node. Raises NotFound."""
+        is_first = not self.placement.session
+        found = await self._search(first, others_only, last)
+        self._use(found)
+        return await self._settle(found) if is_first else found
+
+    async def better_node(self) -> Address | None:
+        """A node that ranks above the one in use, and would serve the session now."""
+        for address in await self._better():
+            if not await self._obstacle(address, _NO_SESSION_AT_LEADER, self._timeouts.proxy_s):
+                return address
+        return None
+
+    async def _better(self) -> list[Address]:
+        placement, nodes = self.placement, self.placement.unmeasured()
+        times_s = await asyncio.gather(*[round_trip_s(node, self._timeouts.stagger_s) for node in nodes])
+        placement.round_trips_s |= {node: time_s for node, time_s in zip(nodes, times_s, strict=True) if time_s is not None}
+        assert self._current is not None
+        return placement.better(self._current, is_proxied=self.is_proxied)
+
+    async def _settle(self, found: Found) -> Found:
+        """Replace the first stream with one at a better node. It has sent nothing, so the same attach gets the same session."""
+        attach = pb.Attach()
+        attach.CopyFrom(found.attach)
+        attach.any_node, attach.any_proxy = self.placement.takes_any_node, False
+        try:
+            for address in await self._better():
+                try:
+                    better = await self._attempt(address, attach, self._timeouts.proxy_s, None)
+                except StreamEnded:
+                    self._note_abandoned()  # it may have replaced the first stream all the same
+                else:
+                    found.stream.abort()
+                    self._use(better)
+                    return better
+        except BaseException:
+            found.stream.abort()
+            raise
+        return found
+
+    def _use(self, found: Found) -> None:
+        attached, placement = found.attached, self.placement
+        self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
+        self._endpoints.prefer(found.address)
+        self.learn(attached.addresses, attached.sessions)
+        placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)
+        placement.leader = next(iter(self._usable([attached.leader])), None)
+
+    async def _search(self, first: Address | None, others_only: bool, last: ClientStream | None) -> Found:
         attach, avoid = self._attach(), self._current if others_only else None
-        order = [address for address in self._endpoints.all if address != avoid]
+        attach.any_node &= not others_only
+        ranked = [address for address in self.placement.ranked() if address != self._lost]
+        order = [address for address in (*ranked, *self._endpoints.all) if address != avoid]
+        stagger_s = (self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s) + self.crowd_s
+        timeout_s = self._timeouts.attach_s + 2 * self.crowd_s
         turn = Round([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[Found], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
         try:
             while turn or attempts:
                 if turn:
-                    self._begin(turn.next(), attach, attempts)
-                found = await self._outcome(attempts, turn, failures, avoid)
+                    attempt = self._attempt(address := turn.next(), attach, timeout_s, last)
+                    attempts[asyncio.create_task(attempt, name=f"attach at {address}")], last = address, None
+                found = await self._outcome(attempts, turn, failures, avoid, stagger_s)
                 if found is not None:
-                    self._current = found.address
-                    self._endpoints.prefer(found.address)
                     return found
                 if failures and _decides(failures[-1][1]):
                     break
@@ -163,32 +228,34 @@ class Dialer:
         raise NotFound(failures)
 
     async def try_credentials(self) -> str:
-        """Why the node in use would refuse a new stream; empty if it would not. This asks for a session that does not exist,
-        which the node notices only after it has accepted the certificate and found a grant."""
+        """Why the node in use would refuse a new stream; empty if it would not."""
         assert self._current is not None
+        return await self._obstacle(self._current, _NO_SESSION, self._timeouts.attach_s, is_proxy=self.is_proxied)
+
+    async def _obstacle(self, address: Address, session: int, timeout_s: float, *, is_proxy: bool = False) -> str:
+        """Ask for a session that does not exist. A node notices that only after it has accepted the certificate and found a
+        grant."""
         attach = self._attach()
-        attach.session = _NO_SESSION
+        attach.session = session
+        attach.any_node |= is_proxy
         del attach.open_inodes[:]
         try:
-            stream, *_ = await open_stream(self._current, attach, self._timeouts.attach_s, self.access, lambda: None)
+            stream, *_ = await open_stream(address, attach, timeout_s, self.access, lambda: None)
         except StreamEnded as ended:
             return "" if ended.end is StreamEnd.SESSION_OVER else str(ended)
         await stream.close()
         return ""
 
     def _attach(self) -> pb.Attach:
-        attach = self._attach_message()
+        attach, placement = self._attach_message(), self.placement
+        attach.any_node, attach.any_proxy = placement.takes_any_node, placement.wish != LEADER and not placement.session
         if self.access.token is not None:
             attach.token = self.access.token.current()
         return attach
 
-    def _begin(self, address: Address, attach: pb.Attach, attempts: dict[asyncio.Task[Found], Address]) -> None:
-        async def attempt() -> Found:
-            timeout_s = self._timeouts.attach_s + 2 * self.crowd_s
-            stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, self._note_abandoned)
-            return Found(stream, attach, attached, address, asked_s)
-
-        attempts[asyncio.create_task(attempt(), name=f"attach at {address}")] = address
+    async def _attempt(self, address: Address, attach: pb.Attach, timeout_s: float, last: ClientStream | None) -> Found:
+        stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, self._note_abandoned, last)
+        return Found(stream, attach, attached, address, asked_s)
 
     async def _outcome(
         self,
@@ -196,10 +263,10 @@ class Dialer:
         turn: Round,
         failures: list[tuple[Address, StreamEnded]],
         avoid: Address | None,
+        stagger_s: float,
     ) -> Found | None:
         """Wait for an attempt to end, or until the next may begin. Records failures; returns the first that has attached."""
-        stagger_s = self._timeouts.stagger_s + self.crowd_s if turn else None
-        done, _ = await asyncio.wait(attempts, timeout=stagger_s, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(attempts, timeout=stagger_s if turn else None, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             address = attempts[task]
             try:

@@ -8,7 +8,7 @@
     sender.py      RequestSender  when queued requests go out as a frame
     receiver.py    FrameReceiver  answers and notifications; the lease on the caches; whether the stream is alive
     connector.py   Connector      a new stream when one ends; when the session is over
-    dialer.py      Dialer         which node leads
+    dialer.py      Dialer         which node serves the session
     events.py      SessionEvents  how the rest of the client learns of all that
 
 A response is safe to act on because of this invariant: `Session` forgets a change only when it is answered.
@@ -29,6 +29,7 @@ from keelfs.client.session.connector import Connector
 from keelfs.client.session.dialer import Dialer
 from keelfs.client.session.events import LOST, SessionEvents
 from keelfs.client.session.id_ranges import INODES, SLICES, IdRanges
+from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.receiver import FrameReceiver
 from keelfs.client.session.sender import RequestSender
 from keelfs.client.session.session import FrameLimits, Session
@@ -87,20 +88,23 @@ class MetaClient:
         access: Access | None = None,
         options: pb.Attach | None = None,
         router: Callable[[MetaClient], LeaseRouter] | None = None,
+        node: str = LEADER,
         intercept: Callable[[pb.Request], asyncio.Future[pb.Response] | None] | None = None,
         timeouts: Timeouts | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """`options`: fields to set in every Attach, such as `consistency`. `router`: with one, the client takes exclusive
-        leases. `intercept` sees each change first; if it returns an answer, the change is not made."""
+        leases. `node`: see Placement.wish. `intercept` sees each change first; if it returns an answer, the change is not
+        made."""
         access, timeouts, clock = access or Access(), timeouts or Timeouts(), clock or LoopClock()
         self.url = url
         self.attachment = Attachment()
         self.events = events = SessionEvents()
         self.session = session
         self.sender = sender = RequestSender(session, clock, timeouts)
-        self.dialer = dialer = Dialer(url.addresses, self._attach_message, access, clock, timeouts)
+        placement = Placement(node, is_snapshot=url.may_name_snapshot)
+        self.dialer = dialer = Dialer(url.addresses, self._attach_message, access, clock, timeouts, placement)
         self.receiver = receiver = FrameReceiver(session, sender, dialer, events, clock)
         self.connector = Connector(url, session, dialer, sender, receiver, events, clock, rng or random.Random(), timeouts)
         self.time = receiver.time
@@ -132,14 +136,26 @@ class MetaClient:
         access: Access | None = None,
         options: pb.Attach | None = None,
         router: Callable[[MetaClient], LeaseRouter] | None = None,
+        node: str = LEADER,
         timeouts: Timeouts | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
         limits: FrameLimits | None = None,
     ) -> Self:
-        """Attach to the volume at the leader, with a new session. Raises ClientError with a complete message for the user."""
+        """Attach to the volume with a new session. Raises ClientError with a complete message for the user."""
         session = Session(limits or FrameLimits())
-        client = cls(url, name, session, access=access, options=options, router=router, timeouts=timeouts, clock=clock, rng=rng)
+        client = cls(
+            url,
+            name,
+            session,
+            access=access,
+            options=options,
+            router=router,
+            node=node,
+            timeouts=timeouts,
+            clock=clock,
+            rng=rng,
+        )
         await client.connector.start()
         return client
 

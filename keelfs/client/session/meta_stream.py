@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import errno
 import socket
 import ssl
+import struct
 from collections.abc import Callable
 from typing import Final
 
@@ -23,6 +25,7 @@ from keelfs.protos.framing import FrameTooLong, NotOurs
 PROTOCOL: Final = 1
 _TLS_ALERT: Final = b"\x15\x03"
 _EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
+_TCP_INFO_RTT: Final = struct.Struct("68xI")  # tcpi_rtt of Linux, in microseconds
 _CLOSED: Final = "the server ended the connection"
 
 
@@ -30,6 +33,7 @@ class StreamEnd(enum.Enum):
     """Why there is no stream (any more), classified by what to do next."""
 
     LOST = "lost"  # reconnect and resume the session
+    MOVING = "moving"  # the client has found a better node
     SESSION_OVER = "session over"  # attach with a new session
     REPLACED = "replaced"  # another process has the session
     NO_VOLUME = "no volume"
@@ -92,28 +96,39 @@ class StreamEnded(ClientError):
 
 
 async def open_stream(
-    address: Address, attach: pb.Attach, timeout_s: float, access: Access, on_cut: Callable[[], None]
+    address: Address,
+    attach: pb.Attach,
+    timeout_s: float,
+    access: Access,
+    on_cut: Callable[[], None],
+    last: ClientStream | None = None,
 ) -> tuple[ClientStream, pb.Attached, float]:
     """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded.
-    `on_cut`: a connection was closed without an answer, and its attach may still take effect."""
+    `on_cut`: a connection was closed without an answer, and its attach may still take effect. `last`: an earlier stream to
+    this node, whose connection is used if it stays."""
     if (why := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, why)
     tls = access.tls.current() if access.tls is not None else None
     for _ in range(_TRIES_IF_CUT):
-        if (opened := await _open(address, attach, timeout_s, tls, on_cut)) is not None:
+        if (opened := await _open(address, attach, timeout_s, tls, on_cut, last)) is not None:
             return opened
     why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
     raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}")
 
 
 async def _open(
-    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, on_cut: Callable[[], None]
+    address: Address,
+    attach: pb.Attach,
+    timeout_s: float,
+    tls: ssl.SSLContext | None,
+    on_cut: Callable[[], None],
+    last: ClientStream | None,
 ) -> tuple[ClientStream, pb.Attached, float] | None:
     """None: the node has closed a TLS connection without a word."""
     stream = None
     try:
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
-            stream = await ClientStream.connect(address.host, address.port, tls)
+            stream = last if last is not None and last.stays else await ClientStream.connect(address.host, address.port, tls)
             asked_s = lease_time()  # only now: a busy node lets a connection wait for longer than a lease lasts
             attached = await stream.attach(attach)
     except TimeoutError:
@@ -132,6 +147,17 @@ async def _open(
         stream.abort()
         raise StreamEnded(StreamEnd.INCOMPATIBLE, f"it uses protocol {attached.protocol}, and this client uses {PROTOCOL}")
     return stream, attached, asked_s
+
+
+async def round_trip_s(address: Address, timeout_s: float) -> float | None:
+    """Of a TCP handshake, as the kernel has timed it: a busy process would add its own delays. None: there was no answer."""
+    with contextlib.suppress(OSError):  # TimeoutError is one
+        async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
+            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address.host, address.port)
+        with contextlib.closing(transport):
+            info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)
+        return float(_TCP_INFO_RTT.unpack(info)[0]) / 1e6
+    return None
 
 
 def explained(ended: Disconnected) -> StreamEnded:

@@ -6,6 +6,7 @@
 - Caches are valid under a lease, which is renewed here (cache_lease.py). When it lapses, the stream ends, and LOST is emitted.
 - If a request waits for long, `Pulse` has the other nodes asked in parallel, and a node that leads replaces the current one.
   A leader that was frozen is deposed when it wakes; changes that it made all the same are recognized by their seq.
+- A proxy follows the leader by itself. The client leaves it when it grants no renewals.
 """
 
 from __future__ import annotations
@@ -68,7 +69,8 @@ class FrameReceiver:
         self.lease = CacheLease()
 
     async def serve(self, stream: ClientStream) -> StreamEnded | Found:
-        """Send and receive until the stream ends, or another node is found to lead. Returns which."""
+        """Send and receive until the stream ends, or another node is found to lead. Returns which. The caller closes the
+        stream."""
         self._stream = stream
         self._outcome = self._loop.create_future()
         self._pulse = Pulse()
@@ -83,13 +85,13 @@ class FrameReceiver:
         finally:
             self.connected = False
             self._stream = None
+            stream.mute()
             self._sender.stop()
             self._acknowledger.close()
             probe, self._probe = self._probe, None
             if probe is not None:
                 probe.cancel()
                 await asyncio.wait([probe])
-            await stream.close()
 
     def stop(self, outcome: StreamEnded | Found) -> bool:
         """Make `serve` return this. False: it has an outcome already."""
@@ -172,7 +174,7 @@ class FrameReceiver:
     def piggyback(self, frame: pb.ClientFrame) -> None:
         """Send a frame that can wait. At a leader with thousands of sessions, it travels with the next renewal, unless a newer
         one replaces it."""
-        if self._dialer.sessions < _PIGGYBACK_FROM:
+        if self._dialer.placement.sessions < _PIGGYBACK_FROM:
             self._sender.send_frame(frame)
         else:
             self._piggyback = frame.SerializeToString()
@@ -192,7 +194,9 @@ class FrameReceiver:
         if stream is None:
             return
         self.check_lease()
-        waiting = self._session.in_flight > 0 or self.lease.is_renewing
+        if self._dialer.is_proxied and self.lease.is_refused(lease_time()):
+            self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
+        waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
         doubt = self._pulse.tick(stream.received, self.answered, waiting=waiting, patience_s=self._dialer.crowd_s / scale)
         self._renew()
         if doubt is Doubt.NONE:

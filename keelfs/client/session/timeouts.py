@@ -11,6 +11,9 @@ class Timeouts:
 
     attach_s: float = 10.0  # one attempt at one node
     stagger_s: float = 0.3  # its head start, before the next node is tried in parallel
+    proxy_s: float = 2.0  # the same for a proxy, which may wait for a link. Parallel attempts would replace each other
+    review_s: float = 30.0  # about how often a client looks for a better node,
+    return_s: float = 2.0  # and for the one that its user prefers
     election_s: float = 10.0  # how long the first attach waits for a leader,
     crowded_s: float = 60.0  # for a leader that is too busy to answer,
     full_s: float = 10.0  # and at a limit of sessions: the session of a crashed mount is replaced after so long

@@ -1,0 +1,78 @@
+"""Decides which node should serve a client (docs/internals/proxies.md, "Which node serves a mount"). Pure logic.
+
+Each session ranks the nodes by a hash of both (rendezvous hashing). So sessions spread evenly without asking anybody, those of
+a dead node spread over the others, and a new node takes only its share.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.client.volume_url import Address, parse_address
+
+#: What a user may ask for, besides the address of a node.
+AUTO: Final = "auto"
+LEADER: Final = "leader"
+
+#: Up to so many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
+FEW: Final = 64
+#: Beyond so many, all mounts avoid the leader.
+MANY: Final = 1024
+#: A node is far if a round trip takes twice as long as to the nearest one, and so much longer. Zones of one region are near.
+_FAR_S: Final = 0.003
+
+
+@dataclass(slots=True)
+class Placement:
+    """`wish`: AUTO, LEADER or an address. The other fields are what the client has learned. Raises ClientError."""
+
+    wish: str = LEADER
+    is_snapshot: bool = False
+    session: int = 0  # 0 until the first attach
+    sessions: int = 0  # of the cluster, about
+    nodes: tuple[Address, ...] = ()
+    leader: Address | None = None  # None if the cluster has no proxies
+    round_trips_s: dict[Address, float] = field(default_factory=dict)  # of the nodes that have been reached
+    _named: Address | None = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._named = None if self.wish in (AUTO, LEADER) else parse_address(self.wish)
+
+    @property
+    def spreads(self) -> bool:
+        """Whether the client ranks the nodes. Otherwise it looks for the leader."""
+        if self.wish == LEADER or self.leader is None:
+            return self._named is not None and not self.session
+        return self._named is not None or self.is_snapshot or self.sessions > FEW
+
+    @property
+    def takes_any_node(self) -> bool:
+        """For Attach.any_node. A mount of a snapshot needs no leader, so it does not have to know one."""
+        return self.spreads or (self.is_snapshot and self.wish != LEADER)
+
+    def unmeasured(self) -> list[Address]:
+        """The nodes whose round trips `ranked` lacks."""
+        return [node for node in self.nodes if node not in self.round_trips_s] if self.spreads else []
+
+    def ranked(self) -> list[Address]:
+        """The nodes that have been reached, the best one first. Empty unless the client spreads."""
+        if not self.spreads:
+            return []
+        times_s = {node: self.round_trips_s[node] for node in self.nodes if node in self.round_trips_s}
+        far_s = 2 * min(times_s.values(), default=math.inf) + _FAR_S
+
+        def rank(node: Address) -> tuple[bool, bool, bytes]:
+            is_avoided = node == self.leader and self.sessions > MANY
+            return times_s[node] > far_s, is_avoided, hashlib.blake2b(f"{self.session} {node}".encode()).digest()
+
+        return list(dict.fromkeys(filter(None, (self._named, *sorted(times_s, key=rank)))))
+
+    def better(self, address: Address, *, is_proxied: bool) -> list[Address]:
+        """The nodes to which a client at this address should move, the best one first."""
+        if not self.spreads:
+            return [self.leader] if is_proxied and self.leader is not None else []
+        ranked, names = self.ranked(), (address, None if is_proxied else self.leader)  # a URL may use other names
+        return ranked[: next((at for at, node in enumerate(ranked) if node in names), len(ranked))]

@@ -1,0 +1,110 @@
+"""The real client at proxies: how it chooses a node, moves, and keeps its connection."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from stream_peer import DEADLINE_S
+from test_proxies import Site
+from test_server_real_cluster import Node, grown
+
+from keelfs.client.session import cache_lease, placement
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.timeouts import Timeouts
+from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.volume_url import VolumeUrl, parse_address
+from keelfs.metaserver.proxy.proxied_session import ProxiedSession
+from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
+    async with grown(tmp_path_factory.mktemp("clients")) as nodes:
+        made = Site(nodes, "clients")
+        await made.leader.harness.make_volume(made.volume)
+        index = made.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001
+        await until(lambda: all(node.server._applier.index_applied >= index for node in nodes), "the volume")  # noqa: SLF001
+        yield made
+
+
+@contextlib.asynccontextmanager
+async def client(site: Site, first: Node, node: str, review_s: float = 1000) -> AsyncIterator[MetaClient]:
+    certs = first.data.parent / "certs"
+    access = Access(ClientTlsFiles(certs / "ca.crt", certs / "admin.crt", certs / "admin.key").context())
+    timeouts = Timeouts(stagger_s=DEADLINE_S, proxy_s=DEADLINE_S, review_s=review_s, return_s=review_s)
+    url = VolumeUrl.parse(f"keel://{first.listen}/{site.volume}")
+    meta = await MetaClient.connect(url, "test", access=access, node=node, timeouts=timeouts)
+    try:
+        yield meta
+    finally:
+        await meta.close()
+
+
+def look(meta: MetaClient) -> asyncio.Future[pb.Response]:
+    return meta.read(pb.Request(getattr=pb.GetAttr(ino=meta.root)))
+
+
+def streams_at(proxy: Node) -> Any:
+    return proxy.server._leadership.proxy_state.streams  # noqa: SLF001
+
+
+async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:
+    async with client(site, site.followers[0], "auto") as meta:
+        assert str(meta.dialer.current) == site.leader.listen
+    assert not any(node.server._leadership.proxy_state for node in site.nodes)  # noqa: SLF001
+
+
+async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_session(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(placement, "FEW", -1)
+    monkeypatch.setattr(placement, "MANY", -1)
+    async with client(site, site.leader, "auto") as meta:
+        await look(meta)
+        [session] = [one for one in site.leader.server.leader_state.sessions if one.volume == meta.attachment.volume_id]
+        assert (session.id, meta.connector.reconnects) == (meta.session_id, 0)
+        assert [node.name for node in site.followers if node.listen == str(meta.dialer.current)] == [session.stream.proxy]
+
+
+async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site) -> None:
+    old, new = site.followers
+    async with client(site, old, old.listen, review_s=0.02) as meta:
+        await look(meta)
+        [session] = streams_at(old).all_sessions()
+        stream = session.stream
+        meta.dialer.placement._named = parse_address(new.listen)  # noqa: SLF001
+        await until(lambda: str(meta.dialer.current) == new.listen, "the move")
+        await look(meta)
+        assert (meta.session_id, stream.lease_ends_s - session.heard_s) == (session.id, pytest.approx(1.0))
+
+
+async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monkeypatch) -> None:
+    """It has cached nothing, so its lease does not lapse."""
+    proxy = site.followers[0]
+    monkeypatch.setattr(ProxiedSession, "renew", lambda self, stream: True)
+    monkeypatch.setattr(cache_lease, "TRUSTED_S", 0.1)
+    async with client(site, proxy, proxy.listen) as meta:
+        await until(lambda: str(meta.dialer.current) != proxy.listen, "another node")
+
+
+@pytest.mark.parametrize("leads_next", [False, True])
+async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypatch, leads_next: bool) -> None:
+    proxy, other = site.followers
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        session, successor = meta.session_id, proxy if leads_next else other
+        monkeypatch.setattr(ClientStream, "connect", None)
+        async with site.leader.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
+        await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
+        assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
+        if leads_next:  # no change waits out the lease of the stream at the proxy
+            assert session not in streams_at(proxy)._former  # noqa: SLF001
