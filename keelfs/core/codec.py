@@ -397,7 +397,6 @@ def encode_trash(ino: int, days: int) -> bytes:
 
 
 @lru_cache(1024)  # every new name and every removal reads it
-@lru_cache(64)  # every change of a name asks
 def decode_trash(value: bytes) -> Trash:
     return Trash._make(_unpack(_TRASH, value, "trash"))
 
