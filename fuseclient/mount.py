@@ -262,7 +262,7 @@ async def _start_statistics(
     if config.statistics:
         store.meter = StoreMeter()
         statistics = Statistics(
-            config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, files.io.aside_files
+            config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, files.reopening.aside_files
         )
         stack.callback(Reporter(statistics).close)
         await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))

@@ -45,7 +45,7 @@ async def recover(records: TakeoverRecords, worker: WorkerSession, files: FileSy
         try:
             await _write_again(records.writes, file)
             if worker.session.was_dormant and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
-                files.io.forsake(file, fences=True)  # another mount has written it since, so the data is set aside
+                files.reopening.forsake(file, fences=True)  # another mount has written it since: set the data aside
         except FsError as error:
             _lose(records, file.ino, error)
             file.losses += 1
@@ -54,7 +54,7 @@ async def recover(records: TakeoverRecords, worker: WorkerSession, files: FileSy
         if fh not in records.handles and fh in records.locks.get(key, ()):  # closed, but the lock was not released yet
             files.locks.release(key.ino, fh)
     for file in opened:
-        files.io.adopted(file)
+        files.io.closed(file)
     if records.changes.loss_slot is not None:
         worker.report_loss()
 

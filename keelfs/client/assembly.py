@@ -139,7 +139,7 @@ def enable_set_aside(
     meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None
 ) -> SetAsideFiles:
     """From now on, set files aside if the volume refuses their changes. `top`, `listing`: see SetAsideFiles."""
-    aside_files = files.io.aside_files = SetAsideFiles(meta, data, files.io, files.cache.dirs, top, listing)
+    aside_files = files.reopening.aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, top, listing)
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(aside_files)
     return aside_files

@@ -5,6 +5,7 @@
     io          file_io.py         create, open, read, write
     locks       locks.py           locks between mounts; flush and release, which give them up
     listings    listings.py        opendir, readdir
+    reopening   reopening.py       open files whose session has ended
     cache       metadata_cache.py  the caches that they share
 
 Callers use the parts directly, as in `files.io.read`. Only what needs several parts, such as fsync, is a method here.
@@ -33,6 +34,7 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace
 from keelfs.client.files.open_cache import HOLD_AFTER_S
 from keelfs.client.files.quota_reservation import QuotaReservation
+from keelfs.client.files.reopening import Reopening
 from keelfs.client.operations import KernelCache
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, RECONNECTED
 from keelfs.client.session.terms import Terms
@@ -109,6 +111,7 @@ class FileSystem:
         self.names = Namespace(cache, self.listings)
         self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
         self.io = FileIo(cache, self.names, self.listings, times, self._idle)
+        self.reopening = Reopening(cache, self.io)
         self.locks = Locks(cache, self.io)
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
         self.check_lease, self.lease_left_s = meta.check_lease, meta.lease_left_s
@@ -207,7 +210,7 @@ class FileSystem:
         if reason in (DORMANT, EXPIRED):
             self.cache.repeated_lookups.session_ended()
             self.locks.session_ended()
-            self.io.session_ended(wakes=reason == DORMANT)
+            self.reopening.session_ended(wakes=reason == DORMANT)
         else:
             self.locks.stream_lost()
             self.cache.late_holds.report()

@@ -15,7 +15,7 @@
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
-- If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once.
+- If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once (reopening.py).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import os
 import stat
 from collections.abc import Awaitable, Iterable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keelfs.base.bounded import Recent
 from keelfs.base.buffers import Buffer
@@ -56,9 +56,6 @@ from keelfs.client.session.terms import Terms
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
 from keelfs.protos import meta_pb2 as pb
 
-if TYPE_CHECKING:
-    from keelfs.client.files.set_aside import SetAsideFiles
-
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
 _DOUBTED_MAX: Final = 1000
@@ -78,7 +75,6 @@ class FileIo:
         self._idle = idle
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
-        self.aside_files: SetAsideFiles | None = None  # without one, written data that cannot be committed is discarded
         self.denied = False  # the server denies all access
         #: Removed files, and the processes that got ESTALE for them.
         self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
@@ -104,7 +100,7 @@ class FileIo:
                 if flags & os.O_TRUNC:
                     attr = await self._cut(file, flags, caller)
         except BaseException:
-            self._closed(file)
+            self.closed(file)
             raise
         return file.local(attr), self._opened(file, flags, attr)
 
@@ -163,7 +159,7 @@ class FileIo:
             if flags & os.O_TRUNC:
                 attr = await self._cut(file, flags, caller)
         except BaseException:
-            self._closed(file)
+            self.closed(file)
             raise
         return self._opened(file, flags, attr)
 
@@ -212,10 +208,10 @@ class FileIo:
             raise
         finally:
             self._late.remove(file)
-            self._closed(file)
+            self.closed(file)
 
     async def _ask_open(self, ino: int, flags: int, caller: Caller) -> tuple[OpenFile, Attr]:
-        """Open at the server. Increments the file's `opens`; the caller must create a handle or call `_closed`."""
+        """Open at the server. Increments the file's `opens`; the caller must create a handle or call `closed`."""
         tick = self._attrs.tick
         known = self._attrs.get(ino)
         reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
@@ -285,9 +281,10 @@ class FileIo:
     def release(self, ino: int, fh: int) -> None:
         handle = self._handles.files.pop(fh, None)
         if handle is not None:
-            self._closed(handle.file)
+            self.closed(handle.file)
 
-    def _closed(self, file: OpenFile) -> None:
+    def closed(self, file: OpenFile) -> None:
+        """Give up one of the file's `opens`."""
         file.opens -= 1
         if file.opens:
             return
@@ -321,7 +318,7 @@ class FileIo:
         file, _ = await self._ask_open(ino, flags_of(fh), _SYSTEM)
         made = self._handles.files.get(fh)
         if made is not None:  # another request was faster
-            self._closed(file)
+            self.closed(file)
             return made
         made = self._handles.files[fh] = Handle(file, flags_of(fh))
         if self._handles.is_lost(fh):
@@ -330,7 +327,7 @@ class FileIo:
         return made
 
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
-        """Take over a file that the session holds open, with the handles of another process. Call `adopted` afterwards."""
+        """Take over a file that the session holds open, with the handles of another process. Call `closed` afterwards."""
         file = self._opening(attr)
         file.holds, file.paged, file.gone = 1, True, not is_named(attr)
         file.refresh(attr)
@@ -338,9 +335,6 @@ class FileIo:
             file.opens += 1
             self._handles.files[fh] = Handle(file, flags_of(fh))
         return file
-
-    def adopted(self, file: OpenFile) -> None:
-        self._closed(file)
 
     async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
@@ -688,101 +682,11 @@ class FileIo:
         found = file.data.seek(offset, whence)
         return found if isinstance(found, int) else await found
 
-    # a session that has ended
-
     def fence(self, fh: int) -> None:
         """Refuse all further writes through this handle. `sync` sends them through `_write_slowly`, which checks `fenced`."""
         handle = self._handles.files.get(fh)
         if handle is not None:
             handle.fenced = handle.sync = True
-
-    def session_ended(self, *, wakes: bool) -> None:
-        """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are committed
-        if nobody else has written the file. They are set aside if their session or their lock is gone."""
-        unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
-        conditions = {}
-        for file in self._files.values():
-            file.holds, file.stale = 0, True
-            file.opens += 1
-            why = ""
-            if file.dirty and file.data.written_ns:
-                conditions[file.ino] = 0 if file in unlocked else file.data.version
-                if not wakes or file in unlocked or self.aside_files is None:
-                    why = "its lock was lost with the session" if wakes else "the session has ended"
-                    self.forsake(file)
-            self._cache.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
-        if wakes and self.aside_files is not None:
-            self.aside_files.meta.make_conditional(conditions)
-
-    def suspend(self, ino: int) -> OpenFile | None:
-        """If the file is open, keep its written data from being committed or discarded until `resume`."""
-        file = self._files.get(ino)
-        if file is not None:
-            file.opens += 1
-            file.suspended = True
-            self.forsake(file, fences=True)
-        return file
-
-    def resume(self, file: OpenFile) -> None:
-        """The file was set aside: show the volume's version of it."""
-        self._cache.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
-
-    def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
-        """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
-        open handles take no more writes either."""
-        file.losses += 1
-        file.killing = False
-        file.data.forsake()
-        for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
-            self.fence(fh)
-
-    async def _revive(self, file: OpenFile, why: str, *, resumes: bool = False) -> None:
-        """Open the file at the server again, and give up one of its `opens`. `why`: if set, the reason for which its written
-        data must be set aside. `resumes`: the journal has done that already."""
-        try:
-            async with file.exclusive:  # no write may come between the old data and the new attributes
-                # Deal with the written data first. The open fails if the file is gone, and the data must be safe by then.
-                if resumes or await self._rescue(file, why):
-                    # The data is in a copy now. Drop it and distrust the attributes, even if the open below fails.
-                    await self._start_over(file, file.attr)
-                    file.version, file.suspended, file.stale = 0, False, True
-                tick = self._attrs.tick
-                response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
-                file.holds += 1
-                attr = self._cache.learn(response.attr, tick)
-                # The version goes backwards if the server never got changes that were applied here. `refresh` ignores older
-                # attributes, so they must be forced on the file. A suspended file waits for the replay of the journal.
-                if not file.suspended and (resumes or why or (version_of(attr) < file.version and not file.dirty)):
-                    await self._start_over(file, attr)
-        finally:
-            self._closed(file)
-
-    async def _rescue(self, file: OpenFile, why: str) -> bool:
-        """Commit what was written before the session ended, or set it aside. Returns whether the file's data is useless now."""
-        if self.aside_files is None:
-            return False
-        try:
-            if file.dirty and not why:
-                await self.store(file)
-        except FsError as error:
-            why = error.detail or str(error)
-            self.forsake(file, fences=True)
-        if why and (drained := self._meta.drained()) is not None:
-            await drained  # the journal may have a part of the file, and then makes the copy
-        is_useless = bool(why) and not file.suspended
-        if is_useless and file.dirty and not file.gone:
-            await self.aside_files.keep_unsaved(file, why)
-        if not why:  # otherwise a refused commit may still wait for the next stream
-            self.aside_files.meta.session.make_unconditional(file.ino)
-        return is_useless
-
-    async def _start_over(self, file: OpenFile, attr: Attr) -> None:
-        if (closing := file.data.close()) is not None:
-            await closing
-        if self.aside_files is not None:
-            self.aside_files.meta.session.make_unconditional(file.ino)
-        file.used = self._cache.data.file(attr)
-        file.attr, file.version = attr, version_of(attr)
 
 
 @lru_cache(256)

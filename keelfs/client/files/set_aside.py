@@ -56,7 +56,7 @@ class SetAside(NamedTuple):
 
 
 class OpenFiles(Protocol):
-    """FileIo (file_io.py), as a replay of refused changes uses it."""
+    """Reopening (reopening.py), as a replay of refused changes uses it."""
 
     def suspend(self, ino: int) -> OpenFile | None: ...
     def resume(self, file: OpenFile) -> None: ...
