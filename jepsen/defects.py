@@ -286,9 +286,9 @@ def sends_backwards() -> None:
 
 def creates_ahead() -> None:
     """A mount sends a create ahead of the file's data, and `close` does not wait."""
-    from keelfs.client.lease.journal import Journal
+    from keelfs.client.lease.batcher import Batcher
 
-    patch(Journal, _join=lambda *_: None)
+    patch(Batcher, add=lambda *_: None)
 
 
 def trusts_strangers() -> None:

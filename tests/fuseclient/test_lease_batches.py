@@ -17,7 +17,7 @@ from test_filesystem_files import close, read, write
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.lease import batch, journal, packer
+from keelfs.client.lease import batch, batcher, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
 from keelfs.core import keys, reads
 from keelfs.protos import meta_pb2 as pb
@@ -29,7 +29,7 @@ PACKED: Final = bytes(range(256)) * 40
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     """`one` holds the directory `d`. No timer seals a batch or a pack."""
-    for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (journal, "WRITE_BACK_S"), (journal, "GROW_S")):
+    for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (batcher, "WRITE_BACK_S"), (batcher, "GROW_S")):
         monkeypatch.setattr(module, name, 3600)
     async with scene(tmp_path, sets_aside=True) as made:
         await made.one.mkdir("d")
@@ -76,13 +76,13 @@ async def test_interleaved_files_are_one_batch_and_arrive_as_programs_saw_them(b
 
 
 async def test_a_batch_grows_while_files_keep_coming(both: Scene, sent: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "HOLD_S", 3 * 3600)
+    monkeypatch.setattr(batcher, "AGE_MAX_S", 3 * 3600)
     timers: list[Callable[[], None]] = []
     loop = asyncio.get_running_loop()
     call_later = loop.call_later
 
     def noted(delay_s: float, call: Callable[..., None], *arguments: Any, **options: Any) -> asyncio.TimerHandle:
-        if isinstance(getattr(call, "__self__", None), journal.Journal):
+        if isinstance(getattr(call, "__self__", None), batcher.Batcher):
             timers.append(partial(call, *arguments))
         return call_later(delay_s, call, *arguments, **options)
 
@@ -96,9 +96,9 @@ async def test_a_batch_grows_while_files_keep_coming(both: Scene, sent: list[int
 
 
 @pytest.mark.parametrize("between", ["nothing", "fsync", "unlink", "a larger file", "a paused packer"])
-async def test_only_a_stream_of_small_files_goes_to_packs(both: Scene, between: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "STREAM_FILES", 3)
-    monkeypatch.setattr(batch, "FILES_MAX", 2)  # a stream outlasts its batches
+async def test_only_a_burst_of_small_files_goes_to_packs(both: Scene, between: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batcher, "BURST_FILES", 3)
+    monkeypatch.setattr(batch, "FILES_MAX", 2)  # a burst outlasts its batches
     monkeypatch.setattr(packer.Packer, "is_paused", between == "a paused packer")
     files = {f"f{n}": bytes([n]) * size for n, size in enumerate([4096, 4096, 4096, 4096, 1024, 1025])}
     for name, data in files.items():
@@ -117,9 +117,9 @@ async def test_only_a_stream_of_small_files_goes_to_packs(both: Scene, between: 
 @pytest.mark.parametrize("cause", ["mkdir", "fsync", "time", "a close of a duplicate"])
 async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if cause != "fsync":
-        monkeypatch.setattr(journal, "WRITE_BACK_S", 0.001)
+        monkeypatch.setattr(batcher, "WRITE_BACK_S", 0.001)
     if cause == "time":
-        monkeypatch.setattr(journal, "HOLD_S", 0.01)
+        monkeypatch.setattr(batcher, "AGE_MAX_S", 0.01)
     fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
     if cause == "a close of a duplicate":  # as a shell does for `> f`
         assert fs.io.flush(ino, fh, 0) is None
@@ -143,9 +143,9 @@ async def test_creates_go_on_after_a_refused_change_has_waited(both: Scene, sent
 
 
 async def test_a_thread_waits_for_its_own_open_file_only_once(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "HOLD_S", 3600)
+    monkeypatch.setattr(batcher, "AGE_MAX_S", 3600)
     for name, wait_s in (("a", 0.001), ("b", 3600)):
-        monkeypatch.setattr(journal, "WRITE_BACK_S", wait_s)
+        monkeypatch.setattr(batcher, "WRITE_BACK_S", wait_s)
         opened = await begin(both, name)
         await asyncio.wait_for(both.one.mkdir(f"d/{name}.d"), 30)
         await close(both.one.fs, *opened)

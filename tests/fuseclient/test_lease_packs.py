@@ -16,7 +16,7 @@ from test_filesystem_files import close, write
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
-from keelfs.client.lease import journal, packer
+from keelfs.client.lease import batcher, packer
 from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import keys, reads
@@ -129,9 +129,9 @@ async def test_closed_files_survive_a_full_store_and_the_next_close_reports_it(b
     assert await both.two.read("d/f") == DATA * 100
 
 
-async def test_a_stream_of_tiny_files_survives_a_full_store(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "STREAM_FILES", 0)
-    monkeypatch.setattr(journal, "WRITE_BACK_S", 3600)
+async def test_a_burst_of_tiny_files_survives_a_full_store(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batcher, "BURST_FILES", 0)
+    monkeypatch.setattr(batcher, "WRITE_BACK_S", 3600)
     await both.one.write("d/first", b"x")  # waits for slice numbers
     both.store.fail_puts += [ObjectStoreFull("full")] * 2
     for name in ("d/spilled", "d/inline"):

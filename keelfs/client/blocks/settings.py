@@ -52,7 +52,7 @@ class DataSettings:
 
     @property
     def packed_above_bytes(self) -> int:
-        """In a stream of new files, larger ones go to packs. A volume with a raised inline size keeps to that size."""
+        """In a burst of new files (lease/batcher.py), larger ones go to packs, unless the inline size is above its default."""
         return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
 
     @property

@@ -10,7 +10,7 @@
 - Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
   file then survives the mount. So does the flush of a large copy, or of one beside its source (`cp f f.bak`): until the
   service has a copy, another mount's write to the source destroys it. Waiting for every copy would slow `cp -r`.
-  The flush of a new file waits too if its create has gone ahead of its data (lease/journal.py).
+  The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.

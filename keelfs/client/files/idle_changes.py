@@ -45,7 +45,7 @@ class IdleChanges:
         if self.sync or self.restricted or attr is None:
             return None
         if ino not in self._cache.files and self._cache.meta.is_leased(ino):
-            return None  # no close will send it, and later it could split another file from its data (lease/journal.py)
+            return None  # no close will send it, and later it could split another file from its data (lease/batcher.py)
         if not _is_idle(change, attr) or len(self._kept) + len(self._in_flight) >= self._unanswered_max:
             return None
         ctime_ns = self._cache.meta.time.now_ns()

@@ -34,18 +34,19 @@ class _File:
 
 
 class Batch:
-    """`first`: the version of its first change. `changes`: how many it has. `unfinished`: its files that are still open."""
+    """`first`: the version of its first change. `changes`: how many it has. `open_files`: those that are not closed yet."""
 
     def __init__(self, first: int, began_s: float) -> None:
         self.first = first
         self.began_s = began_s
         self.changes = 0
-        self.unfinished: set[int] = set()
+        self.open_files: set[int] = set()
         self._files: dict[int, _File] = {}
         self._directories: set[int] = set()
         self._cred: pb.Cred | None = None
         self._inline_bytes = 0
-        self._pool = self._room = self._at_ns = self._seen = 0
+        self._pool = self._room = 0  # the quota that its commits have reserved, as in CommitSlices
+        self._at_ns = self._seen = 0  # as in Request: of the last change, and of the first
 
     @property
     def is_full(self) -> bool:
@@ -54,7 +55,7 @@ class Batch:
         )
 
     def has_data(self, ino: int) -> bool:
-        return ino in self.unfinished and self._files[ino].commit is not None
+        return ino in self.open_files and self._files[ino].commit is not None
 
     def take(self, request: pb.Request, kind: str, attr: bytes) -> bool:
         """Add the journal's next change, after which its inode has `attr`. False: it does not fit."""
@@ -77,7 +78,7 @@ class Batch:
             return False
         self._files[create.ino] = _File(request, attr)
         self._directories.add(create.parent)
-        self.unfinished.add(create.ino)
+        self.open_files.add(create.ino)
         return True
 
     def _commit(self, commit: pb.CommitSlices, attr: bytes) -> bool:
@@ -107,11 +108,11 @@ class Batch:
     def request(self) -> pb.Request | None:
         """Call this when the packs are ready. None: send the single changes, because too much data has spilled."""
         request = pb.Request(at_ns=self._at_ns, seen=self._seen)
-        batch, inline_bytes = request.create_files, 0
-        batch.cred.CopyFrom(self._cred or pb.Cred())
-        batch.pool, batch.room = self._pool, self._room
+        message, inline_bytes = request.create_files, 0
+        message.cred.CopyFrom(self._cred or pb.Cred())
+        message.pool, message.room = self._pool, self._room
         for ino, file in self._files.items():
-            create, attr, new = file.create.create, Attr(file.attr), batch.files.add()
+            create, attr, new = file.create.create, Attr(file.attr), message.files.add()
             new.parent, new.name, new.ino, new.mode, new.umask = create.parent, create.name, ino, create.mode, create.umask
             new.at_ns = file.create.at_ns
             new.atime_ns, new.mtime_ns, new.ctime_ns = times_of(attr)
@@ -119,7 +120,7 @@ class Batch:
                 piece = file.commit.slices[0]
                 new.data.CopyFrom(piece)
                 inline_bytes += len(piece.data)
-                batch.spills |= file.commit.spills
+                message.spills |= file.commit.spills
             if file.valid & FATTR_UID:
                 new.uid = attr.fields.uid
             if file.valid & FATTR_GID:

@@ -4,11 +4,7 @@ The service gets all changes of a mount in the order in which the mount made the
 for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
 pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
 
-New files wait in the queue too, and go as a batch (batch.py). The batch is sealed when its files are closed and it is full,
-idle or GROW_S old; before that, only by a change that does not fit, a barrier, or after HOLD_S. A file that is open then is
-*split*: its data follows its create, so its `close` waits for the service (invariant L8). Its commit seals the next batch and
-may split further files. To end that chain, new creates wait until the commit is answered. A split costs a round trip
-and an upload. So a mkdir or a rename lets other threads close their files first.
+New files wait in the queue too, until batcher.py seals their batch. They then go as one request.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.
@@ -32,10 +28,10 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.lease.batch import Batch
+from keelfs.client.lease.batcher import Batcher
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import FilePack, Packer
 from keelfs.client.lease.replay import Made, Replay
-from keelfs.client.session.sender import WRITE_BACK_S
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
@@ -44,12 +40,6 @@ _Answer = asyncio.Future[pb.Response]
 
 #: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
 CHANGES_MAX: Final = 2048
-#: How long a batch waits for its files to be closed.
-HOLD_S: Final = 0.5
-#: How long a batch grows while files keep coming. The last file still has the rest of HOLD_S.
-GROW_S: Final = 0.2
-#: After so many inline files in a row, without a pause, a barrier or another change, new files are a *stream*.
-STREAM_FILES: Final = 64
 ANY: Final = 0  # instead of an inode
 
 _log = get_logger(__name__)
@@ -99,20 +89,13 @@ class Journal:
         self._aside_files: SetAsideFiles | None = None
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change
-        self._batch: Batch | None = None  # not sealed yet; its changes are the last ones in the queue
-        self._batch_timer: asyncio.TimerHandle | None = None
-        self._sealed: asyncio.Future[None] | None = None  # creates wait for it, because the batch takes no more files
-        self._closed: asyncio.Future[None] | None = None  # other changes of names wait for it: the batch has no open files
-        self._waits_again_s = 0.0  # they have waited in vain, and do not wait before this time
-        self._new_files: dict[int, int] = {}  # until they are closed: the last commit outside their batch, or 0
-        self._in_a_row = 0  # see STREAM_FILES
-        self._splitting = 0  # the last commit of a split file that has split others
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
         self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
         self._why_lost = ""
         self.on_reported: Callable[[], None] = lambda: None  # an fsync has reported a loss
         self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None  # those of them that are not applied
         self.on_batch: Callable[[list[pb.Request]], None] = lambda requests: None  # the session's next change replaces these
+        self.batcher = Batcher(link, self.reached, self._ship_queue)
         self.packer: Packer | None = None
         self.last = 0
         self.cost_bytes = 0
@@ -145,7 +128,7 @@ class Journal:
     def add(self, made: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None) -> None:
         """Add a change that was applied locally. `pack` has its data."""
         request, attr, name = made
-        batch = self._join(request, kind, attr, version)
+        batch = self.batcher.add(request, kind, attr, version, not self._is_stopped)
         self.last = version
         self._order.append(version)
         self._costs[version] = cost_bytes
@@ -179,7 +162,7 @@ class Journal:
 
     def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
         """Send a change that the service decides, after all local ones so far."""
-        self._seal()
+        self.batcher.seal()
         if not self._order and not self.is_queueing:
             return self._sender.send(request, change=True)
         answer: _Answer = self._loop.create_future()
@@ -226,109 +209,6 @@ class Journal:
                 if not one.answer.done():
                     one.answer.set_exception(error)
 
-    # --- batches ---
-
-    def before_create(self) -> asyncio.Future[None] | None:
-        """What a create has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
-        if self._batch is None or (self._sealed is None and not self._batch.is_full):
-            return self.reached(self._splitting)
-        return asyncio.shield(self._stop_creates(self._batch))
-
-    def before_name_change(self, named: list[int]) -> Awaitable[None] | None:
-        """The same for another change of names, which concerns these inodes. Its own thread may have the open files. So it
-        waits for WRITE_BACK_S at most, and in vain only once in HOLD_S."""
-        batch = self._batch
-        if batch is None or not batch.unfinished or not batch.unfinished.isdisjoint(named):
-            return None
-        if self._loop.time() < self._waits_again_s:
-            return None
-        self._stop_creates(batch)
-        self._closed = self._closed or self._loop.create_future()
-        return self._seal_after(self._closed, batch)
-
-    async def _seal_after(self, closed: asyncio.Future[None], batch: Batch) -> None:
-        """Seal only when the waiting change goes on, so that no create gets ahead of it."""
-        await asyncio.shield(closed)
-        if batch is self._batch:
-            self._seal()
-
-    def _stop_creates(self, batch: Batch) -> asyncio.Future[None]:
-        if self._sealed is None:
-            self._sealed = self._loop.create_future()
-            self._look_again(batch)
-        return self._sealed
-
-    def continues_stream(self, commit: pb.CommitSlices) -> bool:
-        """Count a commit before it is added. Returns whether it has the inline data of a new file in a stream."""
-        is_new = self._batch is not None and commit.ino in self._batch.unfinished
-        is_inline = not commit.spills and len(commit.slices) == 1 and bool(commit.slices[0].data)
-        self._in_a_row = self._in_a_row + 1 if is_new and is_inline else 0
-        return self._in_a_row > STREAM_FILES
-
-    def closing(self, ino: int) -> asyncio.Future[None] | None:
-        """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
-        commit = self._new_files.get(ino, 0)
-        if not commit and self._batch is not None and self._batch.has_data(ino):  # a shell closes `> f` once before it writes
-            self.released(ino)
-        if commit and self.has_answers(commit):
-            self.released(ino)
-        return self.reached(commit)
-
-    def released(self, ino: int) -> None:
-        """Further changes of the file are those of an existing one."""
-        batch = self._batch
-        if self._new_files.pop(ino, None) is not None and batch is not None:
-            batch.unfinished.discard(ino)
-            if not batch.unfinished and self._closed is not None:
-                _finish(self._closed)
-            elif not batch.unfinished and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
-                self._seal(self._in_a_row)
-                self._sender.flush()
-
-    def _join(self, request: pb.Request, kind: str, attr: bytes, version: int) -> Batch | None:
-        """The batch that takes a change. Seals the one that does not."""
-        batch = self._batch
-        if batch is None or not batch.take(request, kind, attr):
-            if kind == "commit_slices" and request.commit_slices.ino in self._new_files:
-                self._new_files[request.commit_slices.ino] = version
-                if batch is not None and batch.unfinished - {request.commit_slices.ino}:
-                    self._splitting = version
-            self._seal()
-            if kind != "create" or not self._link.attachment.creates_files:
-                return None
-            batch = Batch(version, self._loop.time())
-            if not self._is_stopped and batch.take(request, kind, attr):
-                self._batch = batch
-                self._look_again(batch)
-        if kind == "create":
-            self._new_files[request.create.ino] = 0
-        return self._batch
-
-    def _look_again(self, batch: Batch) -> None:
-        if self._batch_timer is not None:
-            self._batch_timer.cancel()
-        self._batch_timer = self._loop.call_later(WRITE_BACK_S, self._seal_if_due, batch, batch.changes)
-
-    def _seal_if_due(self, batch: Batch, changes_before: int) -> None:
-        is_busy = batch.unfinished or batch.changes > changes_before
-        if is_busy and self._sealed is None and self._loop.time() < batch.began_s + HOLD_S - WRITE_BACK_S:
-            self._look_again(batch)
-        else:
-            if batch.unfinished and self._closed is not None:
-                self._waits_again_s = self._loop.time() + HOLD_S
-            self._seal()
-            self._sender.flush()
-
-    def _seal(self, in_a_row: int = 0) -> None:
-        if self._batch_timer is None:
-            return
-        self._batch_timer.cancel()
-        for future in filter(None, (self._closed, self._sealed)):
-            _finish(future)
-        self._batch = self._batch_timer = self._closed = self._sealed = None
-        self._in_a_row = in_a_row
-        self._ship_queue()
-
     # --- shipping ---
 
     def _ship(self, request: pb.Request, changes: list[_Queued]) -> None:
@@ -340,6 +220,7 @@ class Journal:
         answer.add_done_callback(partial(self._answered, request, changes))
 
     def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
+        """As one request if possible. A new leader may take no batches, and spilled data may be too much for one."""
         request = batch.request() if batch is not None and self._link.attachment.creates_files else None
         if request is None:
             for change in changes:
@@ -375,7 +256,7 @@ class Journal:
         while queue and not self._is_stopped:
             first, batch = queue[0], queue[0].batch
             changes = list(islice(queue, 1 if batch is None else batch.changes))
-            if (batch is not None and batch is self._batch) or any(one.pack and not one.pack.ready for one in changes):
+            if (batch is not None and batch is self.batcher.batch) or any(one.pack and not one.pack.ready for one in changes):
                 return
             for _ in changes:
                 queue.popleft()
@@ -388,15 +269,15 @@ class Journal:
                     self.packer.sent(change.pack)
 
     def _push(self, last: int) -> None:
-        if self._batch is not None and self._batch.first <= last:
-            self._seal()
+        if self.batcher.batch is not None and self.batcher.batch.first <= last:
+            self.batcher.seal()
         if self.packer is not None and self._filling_since <= last:
             self.packer.close_pack()
         self._sender.flush()
 
     def hurry(self) -> None:
         """Another mount waits for all changes so far."""
-        self._seal()
+        self.batcher.seal()
         if self.packer is not None:
             self.packer.hurry()
         self._sender.flush()
@@ -433,7 +314,7 @@ class Journal:
         self._failed.append(change._replace(pack=None))
         if not self._is_stopped:
             self._is_stopped = True
-            self._seal()
+            self.batcher.seal()
             self._on_failed()
 
     def _replay_if_due(self) -> None:

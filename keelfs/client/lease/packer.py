@@ -101,7 +101,7 @@ class Packer:
         return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
 
     def admit_inline(self, commit: pb.CommitSlices) -> list[bytes] | None:
-        """As `admit`, for a file of a stream: inline, it would cost the servers twice the time. None: it stays inline."""
+        """As `admit`, in a burst (batcher.py): inline, the file would cost the servers twice the time. None: it stays so."""
         parts = self.admit(commit) if commit.slices[0].size > self._packed_above and not self._codec.is_encrypted else None
         commit.spills = parts is not None
         return parts

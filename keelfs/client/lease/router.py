@@ -36,7 +36,6 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
-_NUMBERED: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
 _FINDING: Final = frozenset(("unlink", "rmdir", "rename"))  # they name existing entries
 _NAME_FIELDS: Final = {kind: ("name", "name2")[: len(fields.parents)] for kind, fields in footprint.FIELDS.items()}
 #: Changes that do not depend on the journal.
@@ -74,10 +73,10 @@ class Router:
         return self.journal.reached(self.journal.last)
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        return self.journal.closing(ino)
+        return self.journal.batcher.closing(ino)
 
     def released(self, ino: int) -> None:
-        self.journal.released(ino)
+        self.journal.batcher.released(ino)
 
     def write_back_bytes(self, ino: int) -> int:
         packer = self.journal.packer
@@ -276,12 +275,12 @@ class Router:
         """None: the state machine has failed."""
         turn: Awaitable[None] | None = None
         if kind == "create":
-            turn = self.journal.before_create()
+            turn = self.journal.batcher.before_create()
         elif footprint.FIELDS[kind].parents:
-            turn = self.journal.before_name_change(named)
+            turn = self.journal.batcher.before_name_change(named)
         if turn is not None:
             return asyncio.ensure_future(self._change_after(turn, request))
-        if kind in _NUMBERED:
+        if kind in footprint.CREATING:
             number = self._link.inode_ids.take()
             if number is None:
                 return asyncio.ensure_future(self._change_after(self._link.inode_ids.available(), request))
@@ -309,7 +308,7 @@ class Router:
         parts = packer.admit(request.commit_slices) if spills and packer is not None else None
         if spills and parts is None:
             raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
-        if kind == "commit_slices" and packer is not None and self.journal.continues_stream(request.commit_slices):
+        if kind == "commit_slices" and packer is not None and self.journal.batcher.continues_burst(request.commit_slices):
             parts = packer.admit_inline(request.commit_slices)
         now_ns = self._link.time.now_ns()
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
