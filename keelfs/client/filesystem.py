@@ -154,7 +154,7 @@ class FileSystem:
         for ino in inodes:
             pages.drop(ino)
             attrs.former.drop(ino)
-            attrs.kept.pop(ino, None)
+            attrs.pinned.pop(ino, None)
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
         return self.io.written_before(ino, fh, count)

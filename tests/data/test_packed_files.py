@@ -17,7 +17,7 @@ from keelfs.admin.volume import pack_survey
 from keelfs.admin.volume.compaction import Compaction, Report, Start
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.block_source import PACKS_ON_TRUST
+from keelfs.client.data.block_source import PACKS_PREFETCHED
 from keelfs.client.data.compaction import ASKED
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.volume_url import VolumeUrl
@@ -115,15 +115,15 @@ async def test_a_reader_of_many_files_gets_the_whole_pack(world: World) -> None:
     assert [length is None for _, _, length in world.store.gets] == [False] * 2 + [True]
 
 
-@pytest.mark.parametrize(("prefetch", "trusted"), [(True, PACKS_ON_TRUST), (False, 0)])
-async def test_a_reader_of_a_tree_gets_a_few_more_packs_whole(world: World, prefetch: bool, trusted: int) -> None:
+@pytest.mark.parametrize(("prefetch", "further"), [(True, PACKS_PREFETCHED), (False, 0)])
+async def test_a_reader_of_a_tree_gets_a_few_more_packs_whole(world: World, prefetch: bool, further: int) -> None:
     world.path = StoreDataPath(world.store, world.service, replace(SETTINGS, prefetch=prefetch))
-    firsts = FILES[::3][: PACKS_ON_TRUST + 2]
+    firsts = FILES[::3][: PACKS_PREFETCHED + 2]
     for ino in firsts:
         await world.pack(range(ino, ino + 3), 2 * SEGMENT_BYTES)
     for ino in (INO + 1, *firsts):
         assert await world.read(ino) == world.contents[ino]
-    assert sum(length is None for _, _, length in world.store.gets) == 1 + trusted
+    assert sum(length is None for _, _, length in world.store.gets) == 1 + further
 
 
 async def test_a_reader_of_several_packs_in_turn_gets_each_at_its_fourth_file(world: World) -> None:

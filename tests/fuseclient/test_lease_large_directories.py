@@ -134,7 +134,7 @@ async def test_a_mount_that_fills_a_directory_keeps_its_lease(tmp_path: Path, mo
 async def test_random_changes_in_partial_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
     monkeypatch.setattr(local_state, "INODES_MAX", 8 + seed)
-    monkeypatch.setattr(held_directories, "SETTLED_MAX", 4 + seed)
+    monkeypatch.setattr(held_directories, "RESOLVED_MAX", 4 + seed)
     async with scene(tmp_path, trash_days=seed % 2) as both:
         for path in ("a", "a/b", "c"):
             await both.one.mkdir(path)

@@ -77,7 +77,7 @@ def outcome(state: LocalState, request: pb.Request, now_ns: int, *, is_short: bo
 
 def everything(state: LocalState) -> object:
     store = state.store
-    records = {key: store.get(key) for key in [*store._values, *store._drafts]}
+    records = {key: store.get(key) for key in [*store._values, *store._unencoded]}
     return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories], state._contents
 
 

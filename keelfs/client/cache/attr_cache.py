@@ -6,8 +6,8 @@ Rules
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
  - At most `limit` inodes, about 400 bytes each; the least recently used are dropped first.
- - Files that programs have read stay in `kept` until the kernel forgets them. They are only bytes there, which take half the
-   memory and no time of the garbage collector. When it is full, it takes no more: an epoch would flush out an LRU cache.
+ - Files that programs have read are `pinned` until the kernel forgets them. They are stored as bytes, which take half the
+   memory and no time of the garbage collector. Beyond PINNED_MAX, none is replaced: an epoch would flush out an LRU cache.
 
 `former` keeps the last known attributes of dropped directories. A removed directory may still be open or a program's working
 directory when the metadata service has already deleted its inode.
@@ -24,29 +24,29 @@ from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_live
 
 LIMIT: Final = 160_000
-KEPT_MAX: Final = 1_000_000
+PINNED_MAX: Final = 1_000_000
 _FORMER_MAX: Final = 20_000
 
 
 class AttrCache:
-    __slots__ = ("_attrs", "_overtakes", "former", "kept", "tick")
+    __slots__ = ("_attrs", "_overtakes", "former", "pinned", "tick")
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
         self._overtakes: Overtakes[int] = Overtakes()
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
-        self.kept: dict[int, bytes] = {}
+        self.pinned: dict[int, bytes] = {}
         self.tick = 0  # save this when sending a request, and pass it to `put`
 
-    def keep(self, ino: int) -> None:
+    def pin(self, ino: int) -> None:
         """A program reads the file. Snapshots are left out, because their inode numbers are used again."""
-        if ino not in self.kept and len(self.kept) < KEPT_MAX and is_live(ino) and (attr := self.get(ino)) is not None:
-            self.kept[ino] = attr.raw
+        if ino not in self.pinned and len(self.pinned) < PINNED_MAX and is_live(ino) and (attr := self.get(ino)) is not None:
+            self.pinned[ino] = attr.raw
 
     def get(self, ino: int) -> Attr | None:
         attr = self._attrs.get(ino)
-        if attr is None and ino in self.kept:
-            self._attrs.put(ino, attr := Attr(self.kept[ino]))
+        if attr is None and ino in self.pinned:
+            self._attrs.put(ino, attr := Attr(self.pinned[ino]))
         return attr
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
@@ -63,8 +63,8 @@ class AttrCache:
             if not ahead:
                 attr = with_later_atime(attr, known)
         self._attrs.put(ino, attr)
-        if ino in self.kept:
-            self.kept[ino] = attr.raw
+        if ino in self.pinned:
+            self.pinned[ino] = attr.raw
         return attr
 
     def fresh(self, ino: int, tick: int) -> bool:
@@ -75,7 +75,7 @@ class AttrCache:
         """Another mount changed the inode."""
         self._retire(self.get(ino))
         self._attrs.drop(ino)
-        self.kept.pop(ino, None)
+        self.pinned.pop(ino, None)
         self._overtakes.mark(ino)
         self.tick = self._overtakes.tick
 
@@ -83,7 +83,7 @@ class AttrCache:
         """This mount removed the inode; `last` are its final attributes."""
         self._retire(last)
         self._attrs.drop(last.ino)
-        self.kept.pop(last.ino, None)
+        self.pinned.pop(last.ino, None)
 
     def _retire(self, attr: Attr | None) -> None:
         if attr is not None and type_of(attr) == DIRECTORY_TYPE:
@@ -97,7 +97,7 @@ class AttrCache:
         for ino in self._attrs.keys()[:_FORMER_MAX]:
             self._retire(self.get(ino))
         self._attrs.clear()
-        self.kept.clear()
+        self.pinned.clear()
         self._overtakes.mark_all()
         self.tick = self._overtakes.tick
 

@@ -5,7 +5,7 @@ directories that were not used since the last check are dropped first. The names
 are not cached (Directory.shed). Each of its readers has a window instead: a separate Directory object that holds a page or
 two, registered here so that it receives changes.
 
-The names of files that AttrCache keeps outlast their directory in `kept`, for lookups only. They take about 120 bytes each.
+The names of files that AttrCache has pinned outlast their directory in `pinned`, for lookups only. Each takes about 120 bytes.
 
 Some names are remembered after they have left the cache, only to show paths to people (`places`).
 """
@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Container, Iterator
 from typing import Final
 
-from keelfs.client.cache.attr_cache import KEPT_MAX
+from keelfs.client.cache.attr_cache import PINNED_MAX
 from keelfs.client.cache.directory import Directory
 from keelfs.client.operations import DirItem
 from keelfs.core.model import DIRECTORY_TYPE
@@ -27,7 +27,7 @@ Place = tuple[int, int, bytes, bool]  # inode, parent, name, whether it is a dir
 LIMIT: Final = 200_000
 HUGE: Final = 150_000
 _DIRECTORY_WEIGHT: Final = 8
-_KEPT_WEIGHT_MAX: Final = KEPT_MAX * 5 // 4  # some are of files that the kernel has forgotten since
+_PINNED_WEIGHT_MAX: Final = PINNED_MAX * 5 // 4  # some are of files that the kernel has forgotten since
 _CHECK_EVERY: Final = 8192
 _FORMER_MAX: Final = 10_000
 
@@ -37,9 +37,9 @@ def _place(parent: int, item: DirItem) -> Place:
 
 
 class DirCache:
-    __slots__ = ("_added", "_dirs", "_in_use", "_kept_files", "_limit", "_removed", "_windows", "get", "huge", "kept")
+    __slots__ = ("_added", "_dirs", "_in_use", "_limit", "_pinned_files", "_removed", "_windows", "get", "huge", "pinned")
 
-    def __init__(self, limit: int = LIMIT, huge: int = HUGE, kept_files: Container[int] = ()) -> None:
+    def __init__(self, limit: int = LIMIT, huge: int = HUGE, pinned_files: Container[int] = ()) -> None:
         self._limit = limit
         self.huge = huge
         self._added = 0
@@ -47,8 +47,8 @@ class DirCache:
         self._windows: dict[int, list[Directory]] = {}
         self._removed: deque[Place] = deque(maxlen=_FORMER_MAX)
         self._in_use: deque[Place] = deque(maxlen=_FORMER_MAX)
-        self._kept_files = kept_files
-        self.kept: dict[int, dict[bytes, int]] = {}  # directory -> name -> inode
+        self._pinned_files = pinned_files
+        self.pinned: dict[int, dict[bytes, int]] = {}  # directory -> name -> inode
         self.get = self._dirs.get
 
     def at(self, ino: int) -> Directory:
@@ -65,14 +65,14 @@ class DirCache:
 
     def drop(self, ino: int) -> None:
         """The directory was removed."""
-        self.kept.pop(ino, None)
+        self.pinned.pop(ino, None)
         found = self._dirs.pop(ino, None)
         if found is not None:
             found.forget()
 
     def forget(self, ino: int) -> None:
         """Any entry of the directory may be outdated."""
-        self.kept.pop(ino, None)
+        self.pinned.pop(ino, None)
         for found in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
             found.forget()
 
@@ -91,8 +91,8 @@ class DirCache:
 
     def set(self, parent: int, item: DirItem) -> None:
         """This mount created `item` or moved it here."""
-        if parent in self.kept:
-            self.kept[parent].pop(item.name, None)
+        if parent in self.pinned:
+            self.pinned[parent].pop(item.name, None)
         found = self.at(parent)
         found.changed(item.name)
         found.set(item)
@@ -107,8 +107,8 @@ class DirCache:
 
     def remove(self, parent: int, name: bytes) -> DirItem | None:
         """This mount removed the name. Returns the cached entry, if any."""
-        if parent in self.kept:
-            self.kept[parent].pop(name, None)
+        if parent in self.pinned:
+            self.pinned[parent].pop(name, None)
         if self._windows:
             for window in self._windows.get(parent, ()):
                 window.changed(name)
@@ -122,8 +122,8 @@ class DirCache:
 
     def doubt(self, parent: int, name: bytes) -> None:
         """The cached entry for this name may be outdated."""
-        if parent in self.kept:
-            self.kept[parent].pop(name, None)
+        if parent in self.pinned:
+            self.pinned[parent].pop(name, None)
         found = self._dirs.get(parent)
         if found is not None:
             if (item := found.names.get(name)) is not None:
@@ -158,7 +158,7 @@ class DirCache:
             for window in windows:
                 window.forget()
         self._dirs.clear()
-        self.kept.clear()
+        self.pinned.clear()
 
     # room
 
@@ -167,7 +167,7 @@ class DirCache:
         if self._dirs.get(directory.ino) is not directory:
             return
         if len(directory.names) > self.huge:
-            self._keep_names(directory)
+            self._pin_names(directory)
             directory.shed()
         self._added += entries
         if self._added >= _CHECK_EVERY:
@@ -177,15 +177,15 @@ class DirCache:
     def weight(self) -> int:
         return sum(len(one.names) for one in self._dirs.values()) + _DIRECTORY_WEIGHT * len(self._dirs)
 
-    def _keep_names(self, directory: Directory) -> None:
-        files = self._kept_files
+    def _pin_names(self, directory: Directory) -> None:
+        files = self._pinned_files
         if files and (names := {name: item.ino for name, item in directory.names.items() if item.ino in files}):
-            self.kept.setdefault(directory.ino, {}).update(names)
+            self.pinned.setdefault(directory.ino, {}).update(names)
 
     def _make_room(self) -> None:
-        excess = sum(map(len, self.kept.values())) + _DIRECTORY_WEIGHT * len(self.kept) - _KEPT_WEIGHT_MAX
-        for ino in list(self.kept) if excess > 0 else ():
-            excess -= len(self.kept.pop(ino)) + _DIRECTORY_WEIGHT
+        excess = sum(map(len, self.pinned.values())) + _DIRECTORY_WEIGHT * len(self.pinned) - _PINNED_WEIGHT_MAX
+        for ino in list(self.pinned) if excess > 0 else ():
+            excess -= len(self.pinned.pop(ino)) + _DIRECTORY_WEIGHT
             if excess <= 0:
                 break
         weight = self.weight()
@@ -202,5 +202,5 @@ class DirCache:
                 self._dirs[one.ino] = self._dirs.pop(one.ino)  # to the end of the queue
                 continue
             weight -= len(one.names) + _DIRECTORY_WEIGHT
-            self._keep_names(one)
+            self._pin_names(one)
             del self._dirs[one.ino]

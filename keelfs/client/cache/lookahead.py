@@ -27,7 +27,7 @@ _BYTES_MAX: Final = 32 << 20
 _FILE_BYTES: Final = 450  # besides its chunk. So the files are fewer than the attribute cache keeps
 _DIRECTORY_FILES: Final = 16  # a request costs as much as this many entries
 _DIRECTORIES_MAX: Final = 20_000
-_BELOW_MAX: Final = 16
+_SUBDIRECTORIES_MAX: Final = 16
 
 
 @dataclass(slots=True)
@@ -35,7 +35,7 @@ class Progress:
     """Of a directory: its entries up to the cookie `cursor` have come with their chunks."""
 
     cursor: int = 0
-    below: list[int] = field(default_factory=list)  # subdirectories that nobody has looked into yet
+    subdirectories: list[int] = field(default_factory=list)  # those that nobody has looked into yet
 
 
 class Lookahead:
@@ -79,8 +79,8 @@ class Lookahead:
                     files[ino] = entry.attr, chunk
                     self._bytes += len(chunk) + _FILE_BYTES
             # One without attributes is leased to another mount, and a listing would recall that lease.
-            elif entry.type == DIRECTORY_TYPE and entry.attr and len(progress.below) < _BELOW_MAX:
-                progress.below.append(entry.ino)
+            elif entry.type == DIRECTORY_TYPE and entry.attr and len(progress.subdirectories) < _SUBDIRECTORIES_MAX:
+                progress.subdirectories.append(entry.ino)
 
     def peek(self, attr: Attr) -> bytes | None:
         """The DirEntry.first_chunk of a file with these current attributes."""

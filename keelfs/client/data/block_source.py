@@ -37,8 +37,8 @@ _RANGED_BLOCKS_MAX: Final = 1024
 #: count, or random samples from a large data set would keep fetching whole packs.
 _PACK_RANGED_MAX: Final = 3
 _RECENT_PACKS: Final = 32
-#: A program that has read two files of a pack in a row will do the same in the next packs. So many are fetched whole at once.
-PACKS_ON_TRUST: Final = 8
+#: A program that reads two files of one pack in a row is probably reading a tree. So many further packs are fetched whole.
+PACKS_PREFETCHED: Final = 8
 
 _log = get_logger(__name__)
 
@@ -70,8 +70,8 @@ class BlockSource:
         self._running: dict[BlockRef, list[_Running]] = {}
         self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_RANGED_BLOCKS_MAX)
         self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
-        self._trust_max = PACKS_ON_TRUST if settings.prefetch else 0
-        self._trust = 0
+        self._pack_credit_max = PACKS_PREFETCHED if settings.prefetch else 0
+        self._pack_credit = 0  # how many of them are left
         self.background = BackgroundTasks(awaited=True)
         self.prefetches = 0
         self.memory_hits = self.memory_misses = 0
@@ -168,13 +168,14 @@ class BlockSource:
             return needed.widened(unit or SEGMENT_BYTES, ref.size)
         # The rest of a pack belongs to other files, which are perhaps never read.
         recent = self._recent_packs
-        is_again = bool(recent) and recent[-1] == ref  # programs that read a tree stay near the files that they have read
         recent.append(ref)
-        is_trusted = self._trust > 0
-        self._trust = self._trust_max if is_again else self._trust - is_trusted
-        if is_again or is_trusted or recent.count(ref) > _PACK_RANGED_MAX:
-            return Span(0, ref.size)
-        return Span(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
+        if len(recent) > 1 and recent[-2] == ref:
+            self._pack_credit = self._pack_credit_max
+        elif self._pack_credit:
+            self._pack_credit -= 1
+        elif recent.count(ref) <= _PACK_RANGED_MAX:
+            return Span(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
+        return Span(0, ref.size)
 
     def _running_at(self, ref: BlockRef, at: int) -> _Running | None:
         for running in self._running.get(ref, ()):

@@ -158,11 +158,11 @@ class Attributes:
             change.atime_s, change.atime_ns = wide_times.split(changes.atime_ns)
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
-        kept = self._idle.keep(change)
+        deferred = self._idle.defer(change)
         file = self._files.get(ino)
         if file is None:
-            return kept or await self._send(request)
-        return file.local(kept or await self._change_open(file, request, caller))
+            return deferred or await self._send(request)
+        return file.local(deferred or await self._change_open(file, request, caller))
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller) -> Awaitable[Attr]:
         change = request.setattr

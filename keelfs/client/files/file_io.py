@@ -266,7 +266,7 @@ class FileIo:
         if not keep:
             self._cache.pages.put(ino, version)
         if not flags & os.O_ACCMODE and self._cache.kernel is not None:
-            self._attrs.keep(ino)
+            self._attrs.pin(ino)
         if attr.inode_flags & SYNC_FL:
             flags |= os.O_SYNC
         times = self._times

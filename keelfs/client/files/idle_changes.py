@@ -28,52 +28,52 @@ _SET_ID: Final = 0o6000
 
 class IdleChanges:
     def __init__(self, cache: MetadataCache, unanswered_max: int = UNANSWERED_MAX) -> None:
-        self.sync = False  # no change is kept
+        self.sync = False  # no change is deferred
         self.restricted = False  # the same, because the grant may not allow the change
         self._cache = cache
         self._unanswered_max = unanswered_max
-        self._kept: dict[int, tuple[int, pb.Cred]] = {}  # the ctime, and who has changed it
+        self._deferred: dict[int, tuple[int, pb.Cred]] = {}  # the ctime, and who has changed it
         self._in_flight: dict[int, asyncio.Task[object]] = {}  # the latest of each inode
         self._timer: asyncio.TimerHandle | None = None
 
-    def keep(self, change: pb.SetAttr) -> Attr | None:
-        """Keep an idle change to send its time later, and return the new attributes. None: the caller must send the change. It
-        replaces a kept one."""
+    def defer(self, change: pb.SetAttr) -> Attr | None:
+        """Send only the time of an idle change, later. Returns the new attributes. None: the caller must send the change. It
+        replaces a deferred one."""
         attrs, ino = self._cache.attrs, change.ino
-        self._kept.pop(ino, None)
+        self._deferred.pop(ino, None)
         attr = attrs.get(ino)
         if self.sync or self.restricted or attr is None:
             return None
         if ino not in self._cache.files and self._cache.meta.is_leased(ino):
             return None  # no close will send it, and later it could split another file from its data (lease/batcher.py)
-        if not _is_idle(change, attr) or len(self._kept) + len(self._in_flight) >= self._unanswered_max:
+        if not _is_idle(change, attr) or len(self._deferred) + len(self._in_flight) >= self._unanswered_max:
             return None
         ctime_ns = self._cache.meta.time.now_ns()
-        self._kept[ino] = ctime_ns, change.cred
+        self._deferred[ino] = ctime_ns, change.cred
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.send_all)
         return attrs.put(ino, with_ctime(attr, ctime_ns), attrs.tick)
 
     def send_all(self) -> None:
-        """Send all kept changes."""
+        """Send all deferred changes."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        kept, self._kept = self._kept, {}
-        for ino, change in kept.items():
+        deferred, self._deferred = self._deferred, {}
+        for ino, change in deferred.items():
             self._send(ino, *change)
 
     def flush_all(self) -> list[asyncio.Task[object]]:
-        """Send all kept changes. Returns the tasks to await until the service has answered."""
+        """Send all deferred changes. Returns the tasks to await until the service has answered."""
         self.send_all()
         return list(self._in_flight.values())
 
     def flush(self, ino: int) -> asyncio.Task[object] | None:
-        """Send the kept change of an inode. Returns a task to await until the service has answered, or None."""
-        if self._kept:
-            kept = self._kept.pop(ino, None)
-            if kept is not None:
-                self._send(ino, *kept)
+        """Send the deferred change of an inode. Returns a task to await until the service has answered, or None."""
+        if self._deferred:
+            deferred = self._deferred.pop(ino, None)
+            if deferred is not None:
+                self._send(ino, *deferred)
         return self._in_flight.get(ino)
 
     def _send(self, ino: int, ctime_ns: int, cred: pb.Cred) -> None:

@@ -370,7 +370,7 @@ class Listings:
     def _look_into(self, ino: int) -> None:
         if ino not in self._walks and len(self._walks) < _WALKS_MAX and self._looks_ahead:
             progress = self._ahead.progress(ino)
-            if progress.cursor != END or progress.below:
+            if progress.cursor != END or progress.subdirectories:
                 self._start_walk(ino, self._walk(ino))
 
     def known_map(self, ino: int) -> ChunkMap | None:
@@ -408,9 +408,9 @@ class Listings:
     async def _walk(self, ino: int) -> None:
         """Fetch the rest of a directory, and then the first page of each subdirectory."""
         await self._fetch_chunks(ino, lambda: self._looks_ahead)
-        below = self._ahead.progress(ino).below
-        while below and self._looks_ahead:
-            child = below.pop(0)
+        waiting = self._ahead.progress(ino).subdirectories
+        while waiting and self._looks_ahead:
+            child = waiting.pop(0)
             # Without attributes it may be leased to another mount by now.
             if not self._ahead.progress(child).cursor and self._attrs.get(child) is not None:
                 await self._fetch_chunks(child, lambda: self._looks_ahead, 1)

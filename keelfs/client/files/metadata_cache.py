@@ -69,7 +69,7 @@ class MetadataCache:
         self.on_lock_granted: Callable[[int], None] | None = None
         self.attrs = AttrCache(attrs_max)
         self.root_attr: Attr | None = None  # last known, used while the service is unreachable
-        self.dirs = DirCache(entries_max, huge, self.attrs.kept)
+        self.dirs = DirCache(entries_max, huge, self.attrs.pinned)
         self.files: dict[int, OpenFile] = {}
         self.handles = Handles()
         self.opens = OpenCache()

@@ -62,8 +62,8 @@ class Namespace:
                 ino = item.ino
             elif len(name) <= NAME_MAX and directory.is_absent(name) and name not in _UNLISTED:
                 return None
-        if ino is None and parent in self._dirs.kept:
-            ino = self._dirs.kept[parent].get(name)
+        if ino is None and parent in self._dirs.pinned:
+            ino = self._dirs.pinned[parent].get(name)
         if ino is not None and (attr := self._attrs.get(ino)) is not None:
             file = self._files.get(ino)
             return attr if file is None else file.local(attr)

@@ -20,7 +20,7 @@ from keelfs.client.lease.demand import Demand
 from keelfs.client.lease.journal import Journal
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
-from keelfs.client.lease.partial_directories import SETTLED_MAX
+from keelfs.client.lease.partial_directories import RESOLVED_MAX
 from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.protocol.wire import RELEASED_MAX
@@ -84,7 +84,7 @@ class HeldDirectories:
         """Get a name of a partial directory. Programs such as `rm` go through a directory in order, so the load brings the
         next entries too: more of them while changes use them."""
         known = self.state.partial
-        rest, settled, key = known.rests[ino], known.settled, object()
+        rest, resolved, key = known.rests[ino], known.resolved, object()
         asked = pb.AcquireLease(ino=ino, name=name, entries_max=max(2 * rest.used - 1, 0), list_after=rest.list_after)
         rest.used, touched = 0, self._touched.setdefault(key, set())
         try:
@@ -92,10 +92,10 @@ class HeldDirectories:
             lease = (await self.journal.after(self.gate, send)).lease
         finally:
             del self._touched[key]
-        if self.state.partial.settled is not settled:
+        if self.state.partial.resolved is not resolved:
             return  # the caller asks again
         added = self.state.load_entries(lease)
-        settled.add((ino, name))
+        resolved.add((ino, name))
         rest.used += bool(added)
         if rest.list_after == asked.list_after:
             known.add_to_filter(ino, lease.names)
@@ -196,8 +196,8 @@ class HeldDirectories:
                 self.hand_over((ino,))
             else:
                 self._left(dropped, ())
-        if len(state.partial.settled) > SETTLED_MAX:
-            state.partial.unsettle()
+        if len(state.partial.resolved) > RESOLVED_MAX:
+            state.partial.forget_resolved()
             self.gate = self.journal.last
 
     def reset(self, *, connected: bool) -> None:

@@ -286,7 +286,7 @@ class LocalState:
         del listing[SHED_ENTRIES:]
         self.partial.begin(ino, is_listed=True)
         self.partial.add_to_filter(ino, [codec.decode_listing(value)[2] for _, value in listing])
-        self.partial.unsettle()
+        self.partial.forget_resolved()
         return self._drop_entries(ino, listing)
 
     def _drop_entries(self, ino: int, listing: Iterable[tuple[bytes, bytes]]) -> list[int]:

@@ -36,7 +36,7 @@ class LocalStore:
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
-        self._drafts: dict[bytes, Inode] = {}  # in place of their values, until the state machine reads them
+        self._unencoded: dict[bytes, Inode] = {}  # in place of their values, until the state machine reads them
         self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that scans look for, by their first 9 bytes
         self.variable_bytes = 0
 
@@ -44,20 +44,20 @@ class LocalStore:
         value = self._values.get(key)
         if value is not None:
             return value
-        if key not in self._drafts:
+        if key not in self._unencoded:
             return _FIXED.get(key[0])
-        value = self._values[key] = codec.encode_inode(self._drafts.pop(key))
+        value = self._values[key] = codec.encode_inode(self._unencoded.pop(key))
         return value
 
     def inode(self, ino: int) -> Inode:
         """Raises CorruptState if it is missing."""
-        return self._drafts.get(keys.inode(ino)) or load_known(self, ino)
+        return self._unencoded.get(keys.inode(ino)) or load_known(self, ino)
 
     def put_inode(self, fields: list[int]) -> Inode:
         """Store an inode without encoding it."""
         key = keys.inode(fields[0])
         self._values.pop(key, None)
-        inode = self._drafts[key] = Inode._make(fields)
+        inode = self._unencoded[key] = Inode._make(fields)
         return inode
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
@@ -76,12 +76,12 @@ class LocalStore:
         if kind in _VARIABLE:
             self.variable_bytes += len(value) - len(self._values.get(key, b""))
         self._values[key] = value
-        self._drafts.pop(key, None)
+        self._unencoded.pop(key, None)
         if kind in _SCANNED:
             self._groups.setdefault(key[:_GROUP], {})[key] = None
 
     def delete(self, key: bytes) -> None:
-        self._drafts.pop(key, None)
+        self._unencoded.pop(key, None)
         value = self._values.pop(key, None)
         if value is None:
             return

@@ -1,6 +1,6 @@
 """Leased directories of which a mount has only some entries, because they are large (docs/concepts/leases.md).
 
-The local state decides for a name only if it *knows* the name: it has the entry, the name is settled, or the directory's filter
+The local state decides for a name only if it *knows* the name: it has the entry, the name is resolved, or the directory's filter
 rules it out. No unanswered change has touched an unknown name, once the journal has reached the gate (held_directories.py). So
 the service answers for that name, and a change loads it first. Each load also brings a page of names for the filter.
 """
@@ -15,8 +15,8 @@ from keelfs.client.cache.name_filter import NameFilter
 from keelfs.core import keys
 from keelfs.core.txn import ReadTxn
 
-#: Bounds on memory. A settled name takes about 150 bytes, and one in a filter up to 4.
-SETTLED_MAX: Final = 50_000
+#: Bounds on memory. A resolved name takes about 150 bytes, and one in a filter up to 4.
+RESOLVED_MAX: Final = 50_000
 FILTERED_MAX: Final = 16 << 20
 _EMPTY_FILTER: Final = 1 << 16  # as large as so many names
 
@@ -33,12 +33,12 @@ class Rest:
 
 
 class PartialDirectories:
-    """`rests`: by directory. `settled`: names for which a missing entry means that there is none. A new set replaces it when
+    """`rests`: by directory. `resolved`: names for which a missing entry means that there is none. A new set replaces it when
     names become unknown again, which outdates the loads in progress."""
 
     def __init__(self) -> None:
         self.rests: dict[int, Rest] = {}
-        self.settled: set[tuple[int, bytes]] = set()
+        self.resolved: set[tuple[int, bytes]] = set()
         self._weight = 0
 
     @property
@@ -55,11 +55,11 @@ class PartialDirectories:
         """A lease has ended. The caller moves the gate."""
         if (rest := self.rests.pop(ino, None)) is not None:
             self._weight -= rest.weight
-            self.unsettle()
+            self.forget_resolved()
 
-    def unsettle(self) -> None:
+    def forget_resolved(self) -> None:
         """The caller moves the gate."""
-        self.settled = set()
+        self.resolved = set()
 
     def add_to_filter(self, ino: int, names: Sequence[bytes]) -> None:
         rest = self.rests[ino]
@@ -71,16 +71,16 @@ class PartialDirectories:
     def is_absent(self, ino: int, name: bytes) -> bool:
         """Whether a name without a local entry certainly does not exist."""
         rest = self.rests.get(ino)
-        return rest is None or (ino, name) in self.settled or (rest.list_after is None and name not in rest.names)
+        return rest is None or (ino, name) in self.resolved or (rest.list_after is None and name not in rest.names)
 
     def unknown(self, txn: ReadTxn, names: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
-        """Those of a change's names that it must load first. Settles the ones with entries, because it may remove them."""
+        """Those of a change's names that it must load first. Resolves those with entries, because it may remove them."""
         found = []
         for ino, name in names:
-            if ino not in self.rests or (ino, name) in self.settled:
+            if ino not in self.rests or (ino, name) in self.resolved:
                 continue
             if txn.get(keys.dentry(ino, name)) is not None:
-                self.settled.add((ino, name))
+                self.resolved.add((ino, name))
                 self.rests[ino].used += 1
             elif not self.is_absent(ino, name):
                 found.append((ino, name))

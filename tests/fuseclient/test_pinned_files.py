@@ -71,7 +71,7 @@ async def test_changes_show(fs: FileSystem, meta: LocalMeta, how: str) -> None:
     assert await lookup(fs, ROOT, b"1") is None
 
 
-async def test_no_name_is_kept_of_a_directory_that_another_mount_leases(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_no_name_is_pinned_of_a_directory_that_another_mount_leases(fs: FileSystem, meta: LocalMeta) -> None:
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"0"), told=False)
     fs.cache.notified(pb.Notification(inval_directory={"ino": ROOT}))
     assert await lookup(fs, ROOT, b"0") is None
@@ -79,10 +79,10 @@ async def test_no_name_is_kept_of_a_directory_that_another_mount_leases(fs: File
 
 async def test_their_memory_is_bounded(fs: FileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     fs.forget(await epoch(fs))
-    assert not fs.cache.attrs.kept
-    monkeypatch.setattr(attr_cache, "KEPT_MAX", 5)
-    monkeypatch.setattr(dir_cache, "_KEPT_WEIGHT_MAX", 15)
+    assert not fs.cache.attrs.pinned
+    monkeypatch.setattr(attr_cache, "PINNED_MAX", 5)
+    monkeypatch.setattr(dir_cache, "_PINNED_WEIGHT_MAX", 15)
     await epoch(fs)
     fs.cache.dirs.grown(fs.cache.dirs.at(ROOT), 1)
-    assert len(fs.cache.attrs.kept) == 5
-    assert sum(map(len, fs.cache.dirs.kept.values())) <= 15
+    assert len(fs.cache.attrs.pinned) == 5
+    assert sum(map(len, fs.cache.dirs.pinned.values())) <= 15
