@@ -218,14 +218,15 @@ class Admission:
                 owners += footprint.owners(txn, "mknod", message)
         is_chown = kind == "setattr" and bool(footprint.new_owners(message))
         if is_chown and len(set(owners)) == 2 and not (request.after or message.ino in self._assigned):
-            is_chown = False  # the owners stay
+            is_chown = False  # one user and one group: the new owners are the old ones
         scope = owner_scope(stream.volume, owners)
         if request.after:  # the journal before it charges only reserved owners, and at most a window
             scope += tuple(self._table.headroom.reserved(stream.session))
             cost_bytes += is_chown * footprint.WINDOW_BYTES
-        is_unborn = not request.after and any(inode_creation.is_leased(txn, stream.session, ino) for ino in named)
+        # The owners or the size are unknown if an inode is not created yet, or if a chown races with another change.
+        is_not_created = not request.after and any(inode_creation.is_leased(txn, stream.session, ino) for ino in named)
         is_racing = message.ino in self._named if is_chown else not self._assigned.keys().isdisjoint(named)
-        if kind == "clone" or is_unborn or (is_racing and kind not in footprint.NEUTRAL):
+        if kind == "clone" or is_not_created or (is_racing and kind not in footprint.NEUTRAL):
             scope, cost_bytes = (any_owner(stream.volume),), BYTES_MAX
         assigns = tuple(named if is_chown else footprint.new_inodes(kind, message))
         return _Charge(tuple({*charge.scope, *scope}), cost_bytes, charge.rescopes, footprint.count(kind, message), assigns)

@@ -42,6 +42,7 @@ INVALIDATIONS_MAX: Final = 20_000
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
+_OWNERS_PER_REQUEST: Final = 4  # a chown names the most: the old and the new user and group
 
 #: The records for a mount, and the files among them.
 _Collected = tuple[meta_pb2.Lease, list[Inode]]
@@ -74,10 +75,11 @@ class Lessor:
     # --- existing directories ---
 
     def acquire(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """Answer AcquireLease, now or when the other mounts have acknowledged. Raises FsError(EAGAIN)."""
+        """Answer AcquireLease, now or when the other mounts have acknowledged. It asks for one of three things: headroom for
+        `owners`, more entries of a leased directory (a load), or a lease. Raises FsError(EAGAIN)."""
         asked = request.acquire_lease
         if asked.owners:
-            self._reserve(stream, asked.owners[:5])
+            self._reserve(stream, asked.owners)
             stream.frame.responses.add(id=request.id)
             return
         is_load = asked.HasField("name")
@@ -86,7 +88,7 @@ class Lessor:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
         readers = len(self.interest.entry_watchers(directory))
         entries_max = min(asked.entries_max, INVALIDATIONS_MAX // max(readers, 1))
-        told, files = (self._load if is_load else self._collect)(stream, directory, asked, entries_max)
+        message, files = (self._load if is_load else self._collect)(stream, directory, asked, entries_max)
         if not is_load:
             self.table.add(directory.ino, lease)
 
@@ -95,7 +97,7 @@ class Lessor:
             if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
             if not is_open_elsewhere and self.table.get(directory.ino) is lease:
-                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, told)
+                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, message)
             else:
                 wire.encode_error(stream.frame, request.id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
@@ -106,8 +108,8 @@ class Lessor:
     def _reserve(self, stream: Stream, owners: Sequence[int]) -> None:
         """Let a leaseholder charge these users and groups. Raises FsError."""
         session, table = stream.session, self.table
-        if len(owners) > 4 or max(owners) >= 2 * footprint.GROUP:
-            raise FsError(errno.EINVAL, "a request reserves up to 4 users and groups, with ids of 32 bits")
+        if len(owners) > _OWNERS_PER_REQUEST or max(owners) >= 2 * footprint.GROUP:
+            raise FsError(errno.EINVAL, f"a request reserves up to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
         if len(table.headroom.reserved(session)) > OWNERS_MAX:
             table.wait([(session, EVERYTHING)])  # it begins again with those that it still needs
         may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)
@@ -117,11 +119,11 @@ class Lessor:
     def _load(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
         """More entries for a lease that the session has."""
         found, files = records.load(self.txn, directory.ino, asked.name, entries_max, partial(self._is_free, stream))
-        told = _with_records(found)
+        message = _with_records(found)
         if asked.HasField("list_after"):
             names, last = records.names_after(self.txn, directory.ino, asked.list_after)
-            told.MergeFrom(meta_pb2.Lease(names=names, list_after=last))
-        return told, files
+            message.MergeFrom(meta_pb2.Lease(names=names, list_after=last))
+        return message, files
 
     def _collect(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
         """records.collect, within the stream's share of the leader's time."""
@@ -173,14 +175,14 @@ class Lessor:
         scope = table.headroom.scope(volume, (directory.ino,))
         return Lease(session, volume, scope) if table.headroom.admits_lease(scope) else None
 
-    def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, told: meta_pb2.Lease) -> None:
+    def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, message: meta_pb2.Lease) -> None:
         if not lease.is_sent and (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
         lease.is_sent = True
-        told.ino, told.limits_owners = ino, self.admission.limits_owners(lease.volume)
-        told.limit = lease.scope[0] if lease.scope else keys.OWNER * told.limits_owners
-        response.lease.CopyFrom(told)
-        stream.account(told.ByteSize())
+        message.ino, message.limits_owners = ino, self.admission.limits_owners(lease.volume)
+        message.limit = lease.scope[0] if lease.scope else keys.OWNER if message.limits_owners else b""
+        response.lease.CopyFrom(message)
+        stream.account(message.ByteSize())
 
     # --- new directories ---
 

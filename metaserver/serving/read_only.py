@@ -33,6 +33,7 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
     if isinstance(op, CreateFiles):
         for file in op.files:
             answer(txn, volume, Create(file.parent, file.name, file.mode, file.umask, True, op.cred))
+        return None
     if any(is_read_only(getattr(op, field, 0)) for field in ("parent", "parent2", "ino2")):
         raise refusal()
     for parent, name in ((getattr(op, "parent" + side, 0), getattr(op, "name" + side, b"")) for side in ("", "2")):

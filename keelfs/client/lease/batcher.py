@@ -31,7 +31,9 @@ BURST_FILES: Final = 64
 class Batcher:
     """`batch`: the one that is not sealed yet. Its changes are the last ones in the journal's queue."""
 
-    def __init__(self, link: SessionLink, reached: Callable[[int], asyncio.Future[None] | None], ship: Callable[[], None]) -> None:
+    def __init__(
+        self, link: SessionLink, reached: Callable[[int], asyncio.Future[None] | None], ship: Callable[[], None]
+    ) -> None:
         """`reached`: Journal.reached. `ship` passes the journal's queue to the session, as far as it is ready."""
         self.batch: Batch | None = None
         self._link = link

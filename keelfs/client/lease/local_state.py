@@ -344,7 +344,7 @@ class LocalState:
                 return result
         elif kind == "commit_slices":
             commit = request.commit_slices
-            if (result := self._new_files.fill(commit, self._inline_bytes, now_ns, self.version + 1)) is not None:
+            if (result := self._new_files.first_commit(commit, self._inline_bytes, now_ns, self.version + 1)) is not None:
                 self.version += 1
                 piece = commit.slices[0]
                 self._count_contents(piece.slice, piece.size)

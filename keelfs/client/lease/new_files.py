@@ -7,6 +7,7 @@ and builds the first file of a directory. Later files are copies of that *templa
 from __future__ import annotations
 
 from dataclasses import dataclass
+from stat import S_IFREG, S_ISGID, S_ISUID
 from typing import Final
 
 from keelfs.client.lease.local_store import LocalStore
@@ -19,8 +20,7 @@ from keelfs.core.tree import directory
 from keelfs.protocol.wire import decode_cred
 from keelfs.protos import meta_pb2 as pb
 
-_TYPE_AND_SET_ID: Final = 0o176000
-_REGULAR: Final = 0o100000
+_TYPE_AND_SET_ID: Final = 0o170000 | S_ISUID | S_ISGID
 
 
 @dataclass(slots=True)
@@ -60,27 +60,27 @@ class NewFiles:
         template.version, cookie = version, parent.next_cookie
         fields: list[int] = [*template.inode]
         fields[AT.ino] = create.ino
-        fields[AT.atime_ns : AT.data_version + 1] = now_ns, now_ns, now_ns, now_ns, version, version
+        fields[AT.atime_ns : AT.data_version + 1] = now_ns, now_ns, now_ns, now_ns, version, version  # all times and versions
         inode = store.put_inode(fields)
-        directory.put_entry(store, number, name, inode.ino, _REGULAR >> 12, cookie)
+        directory.put_entry(store, number, name, inode.ino, S_IFREG >> 12, cookie)
         fields = [*parent]
         fields[AT.mtime_ns] = fields[AT.ctime_ns] = now_ns
         fields[AT.next_cookie], fields[AT.version] = cookie + 1, version
         return Result(0, "", inode, store.put_inode(fields), None, None, False, cookie)
 
-    def fill(self, commit: pb.CommitSlices, inline_bytes: int, now_ns: int, version: int) -> Result | None:
+    def first_commit(self, commit: pb.CommitSlices, inline_bytes: int, now_ns: int, version: int) -> Result | None:
         """Commit one inline slice into an empty file."""
         pieces, store = commit.slices, self._store
         if len(pieces) != 1:
             return None
         inode, piece = store.inode(commit.ino), pieces[0]
-        if inode.size or inode.allocated or inode.flags or inode.xattr_bytes or inode.mode & _TYPE_AND_SET_ID != _REGULAR:
+        if inode.size or inode.allocated or inode.flags or inode.xattr_bytes or inode.mode & _TYPE_AND_SET_ID != S_IFREG:
             return None
         data, number, length, mtime_ns = piece.data, piece.slice, piece.len, commit.mtime_ns
         if piece.chunk or piece.pos or piece.off or not 0 < len(data) <= (SPILL_MAX if commit.spills else inline_bytes):
             return None
         fields: list[int] = [*inode]
-        value, fields[AT.allocated] = extents.only_inline(length, number, len(data))
+        value, fields[AT.allocated] = extents.of_small_file(length, number, 0, len(data), True)
         fields[AT.size], fields[AT.ctime_ns] = length, now_ns
         fields[AT.mtime_ns] = mtime_ns if mtime_ns and (mtime_ns < now_ns or commit.dated) else now_ns
         fields[AT.version] = fields[AT.data_version] = version

@@ -1,6 +1,6 @@
 """Leased directories of which a mount has only some entries, because they are large (docs/concepts/leases.md).
 
-The local state decides for a name only if it *knows* the name: it has the entry, the name is resolved, or the directory's filter
+The local state decides for a name only if it *knows* the name: it has the entry, the name is resolved, or a filter of names
 rules it out. No unanswered change has touched an unknown name, once the journal has reached the gate (held_directories.py). So
 the service answers for that name, and a change loads it first. Each load also brings a page of names for the filter.
 """

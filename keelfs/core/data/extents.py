@@ -76,11 +76,6 @@ def encode(extents: Iterable[Extent]) -> bytes:
     return EMPTY + b"".join([_pack(extent) for extent in extents])
 
 
-def only(length: int, slice_id: int, off: int, size: int, inline: bool) -> bytes:
-    """The record of a chunk with one extent, at its start."""
-    return EMPTY + _RECORD.pack(0, length, slice_id, off, size | _INLINE if inline else size)
-
-
 def decode(value: bytes) -> list[Extent]:
     check(value)
     return [Extent._make(one) for one in fields(memoryview(value)[1:])]
@@ -298,10 +293,10 @@ def allocated(index: int, value: bytes) -> int:
     return max(covered, count * EXTENT_CHARGE + inline // _INLINE_PART - (0 if index else _ALLOWANCE))
 
 
-def only_inline(length: int, slice_id: int, size: int) -> tuple[bytes, int]:
-    """The record of a first chunk that has only the first `length` bytes of an inline slice, and what is `allocated` for it."""
-    value = EMPTY + _RECORD.pack(0, length, slice_id, 0, size | _INLINE)
-    return value, max(length, EXTENT_CHARGE + size // _INLINE_PART - _ALLOWANCE)
+def of_small_file(length: int, slice_id: int, off: int, size: int, inline: bool) -> tuple[bytes, int]:
+    """`encode` and `allocated` for a chunk 0 that has one extent of data, at its start. For speed."""
+    value = EMPTY + _RECORD.pack(0, length, slice_id, off, size | _INLINE if inline else size)
+    return value, max(length, EXTENT_CHARGE + (size if inline else 0) // _INLINE_PART - _ALLOWANCE)
 
 
 def growth(index: int, old: bytes, new: bytes) -> int:

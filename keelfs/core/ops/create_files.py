@@ -10,6 +10,7 @@ E2BIG if the shapes are too much work together: send fewer files at a time.
 from __future__ import annotations
 
 import errno
+import stat
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
@@ -74,15 +75,15 @@ class _Batch:
     def __init__(self, txn: WriteBuffer, ctx: Context, op: CreateFiles) -> None:
         self._txn, self._ctx, self._op = txn, ctx, op
         self._directories: dict[int, _Directory] = {}
-        self._above: set[int] = set()
+        self._ancestors: set[int] = set()
         self._work = 0
         self._shapes: dict[object, _Shape] = {}
         self._files: list[Inode] = []
-        self._created: list[Inode] = []  # of each file's shape
+        self._created: list[Inode] = []  # for each of `_files`: _Shape.created, which has its first owners
         self._uses: list[Use] = []
 
     def shape_of(self, file: NewFile) -> _Shape:
-        key = file.shape, file.data is None and self._op.kill_priv
+        key = file.shape, file.data is None and self._op.kill_priv  # only a write clears the set-id bits
         return self._shapes.get(key) or self._shapes.setdefault(key, self._shape(file))
 
     def add(self, file: NewFile, shape: _Shape) -> None:
@@ -117,9 +118,9 @@ class _Batch:
         txn, ctx, cred = self._txn, self._ctx, self._op.cred
         parent = directory.enter(txn, ctx, file.parent, cred)
         directory.require_writable(txn, ctx.accounting.above, parent, cred)
-        self._require_little_work(parent)
+        self._count_work(parent)
         self._directories.setdefault(parent.ino, _Directory(parent, parent.next_cookie))
-        mode = 0o100000 | file.mode & 0o7777
+        mode = stat.S_IFREG | file.mode & 0o7777
         created = inode_creation.prepare(txn, ctx, parent, file.name, mode, cred, file.ino, umask=file.umask)
         inode, access = created.inode, b"".join(created.lists)  # a file has one ACL at most
         require_free(inode)
@@ -133,13 +134,13 @@ class _Batch:
             access = access and acl.encode(acl.with_mode(acl.decode(access), inode.mode))
         return _Shape(created.inode, inode, access)
 
-    def _require_little_work(self, parent: Inode) -> None:
+    def _count_work(self, parent: Inode) -> None:
         above = self._ctx.accounting.above(parent.ino)
-        self._above.update(above)
+        self._ancestors.update(above)
         self._work += (
             len(above) + len(self._op.cred.groups) + (parent.attribute_bytes if parent.acl or parent.default_acl else 0)
         )
-        if self._shapes and (self._work > _WORK_MAX or len(self._above) > ancestors.REACH // 2):
+        if self._shapes and (self._work > _WORK_MAX or len(self._ancestors) > ancestors.REACH // 2):
             raise FsError(errno.E2BIG, "the files have too many directories, modes or owners; send fewer at a time")
 
     def _write(self, ino: int, volume: int, data: NewSlice) -> int:
@@ -153,9 +154,9 @@ class _Batch:
             txn.put(keys.inline(data.slice), data.data)
         elif not data.joins:
             digests.keep(txn, volume, data.slice, data.size, data.digests)
-        value = extents.only(data.length, data.slice, data.off, data.size, bool(data.data))
+        value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
         txn.put(keys.chunk(ino, 0), value)
-        return extents.allocated(0, value)
+        return allocated
 
     def finish(self) -> Result:
         txn, ctx, accounting, last = self._txn, self._ctx, self._ctx.accounting, self._files[-1]
