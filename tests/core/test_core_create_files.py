@@ -193,3 +193,15 @@ def test_a_batch_with_many_shapes_under_a_long_acl_is_too_much_work() -> None:
     files = [NewFile(world.root, n, 0, None, None, None, b"%d" % n, Ino(first + n), 0, 0, 0, 0, None) for n in range(256)]
     assert world.do(CreateFiles(tuple(files), ROOT)).errno == errno.E2BIG
     assert world.do(CreateFiles(tuple(one._replace(mode=0) for one in files), ROOT)).count == 256
+
+
+def test_files_may_be_written_in_any_order_and_only_those_lose_their_set_id_bits() -> None:
+    world = World()
+    first, pack = (world.do(ops.LeaseIds(kind, 3)).first for kind in (ops.LEASE_INODES, ops.LEASE_SLICES))
+    contents = [None, *(NewSlice(0, 0, pack, 2, off, 1, b"", off > 0, bytes(32)) for off in (1, 0))]
+    files = [
+        NewFile(world.root, 0o4755, 0, None, None, None, b"%d" % n, Ino(first + n), 0, 0, 0, 0, data)
+        for n, data in enumerate(contents)
+    ]
+    result = world.do(CreateFiles(tuple(files), ROOT, False, True))
+    assert [file.mode for file in result.files] == [0o104755, 0o100755, 0o100755]

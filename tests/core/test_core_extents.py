@@ -82,3 +82,10 @@ def test_damage_is_named(value: bytes) -> None:
     for call in (extents.check, extents.decode, lambda one: extents.truncate(one, 0)):
         with pytest.raises(CorruptState):
             call(value)
+
+
+@pytest.mark.parametrize("inline", [False, True])
+@pytest.mark.parametrize("length", [1, 39_000])
+def test_the_short_path_for_a_small_file_charges_the_same(length: int, inline: bool) -> None:
+    value = extents.encode([Extent(0, length, 7, 5, 40_000, inline)])
+    assert extents.of_small_file(length, 7, 5, 40_000, inline) == (value, extents.allocated(0, value))

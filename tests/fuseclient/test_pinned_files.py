@@ -86,3 +86,9 @@ async def test_their_memory_is_bounded(fs: FileSystem, monkeypatch: pytest.Monke
     fs.cache.dirs.grown(fs.cache.dirs.at(ROOT), 1)
     assert len(fs.cache.attrs.pinned) == 5
     assert sum(map(len, fs.cache.dirs.pinned.values())) <= 15
+
+
+async def test_a_removed_file_is_not_pinned(fs: FileSystem) -> None:
+    ino = (await epoch(fs))[0]
+    await fs.names.unlink(ROOT, b"0", OWNER)
+    assert ino not in fs.cache.attrs.pinned

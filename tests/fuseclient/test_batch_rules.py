@@ -1,0 +1,76 @@
+"""Which changes a batch takes, and who waits for it. No service is needed."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from unittest import mock
+
+import pytest
+
+from keelfs.client.lease import batch, batcher, local_reads
+from keelfs.client.operations import FATTR_MODE, FATTR_SIZE
+from keelfs.core.tree.inode_creation import new_inode
+from keelfs.protos import meta_pb2 as pb
+
+ATTR: Final = local_reads.attr_of(new_inode(1, 0o100644, 0, 0, 1, 1, 0, 1))
+
+
+def create(ino: int, **fields: Any) -> tuple[pb.Request, str, bytes]:
+    return pb.Request(create=pb.Create(ino=ino, **fields)), "create", ATTR
+
+
+def commit(ino: int, *, spills: bool = False, **fields: Any) -> tuple[pb.Request, str, bytes]:
+    piece = pb.NewSlice(slice=ino, size=2, len=2, data=b"xy", **fields)
+    return pb.Request(commit_slices=pb.CommitSlices(ino=ino, slices=[piece], spills=spills)), "commit_slices", ATTR
+
+
+def change(**fields: Any) -> tuple[pb.Request, str, bytes]:
+    return pb.Request(setattr=pb.SetAttr(ino=1, **fields)), "setattr", ATTR
+
+
+def test_a_batch_takes_only_what_its_request_can_express() -> None:
+    made = batch.Batch(1, 0.0)
+    assert made.take(*create(1))
+    for unfit in (
+        create(2, mode=0o4755),
+        create(2, cred={"uid": 7}),
+        commit(1, pos=1),
+        commit(1, chunk=1),
+        change(valid=FATTR_SIZE),
+        change(valid=FATTR_MODE, mode=0o2755),
+        change(valid=FATTR_MODE, cred={"uid": 7}),
+    ):
+        assert not made.take(*unfit), unfit[0]
+    assert [made.take(*one) for one in (create(2), change(valid=FATTR_MODE), commit(1), commit(1))] == [True, True, True, False]
+
+
+def test_too_much_spilled_data_goes_as_single_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    made = batch.Batch(1, 0.0)
+    assert made.take(*create(1))
+    assert made.take(*commit(1, spills=True))
+    assert made.request() is not None
+    monkeypatch.setattr(batch, "INLINE_MAX", 1)
+    assert made.request() is None
+
+
+async def test_creates_wait_for_a_commit_that_has_split_another_file() -> None:
+    made = batcher.Batcher(mock.Mock(), reached := mock.Mock(), mock.Mock())
+    made.add(*create(1), 1, True)
+    made.seal()
+    made.add(*create(2), 2, True)
+    assert made.add(*commit(1), 3, True) is None
+    assert made.before_create() is reached.return_value
+    reached.assert_called_once_with(3)
+
+
+async def test_no_batch_begins_during_a_replay() -> None:
+    assert batcher.Batcher(mock.Mock(), mock.Mock(), mock.Mock()).add(*create(1), 1, False) is None
+
+
+async def test_the_last_close_seals_an_old_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batcher, "GROW_S", 0)
+    made = batcher.Batcher(mock.Mock(), mock.Mock(), mock.Mock())
+    assert made.add(*create(1), 1, True) is not None
+    assert made.before_name_change([1]) is None  # the rename of an open file does not wait for its close
+    made.released(1)
+    assert made.batch is None
