@@ -244,10 +244,11 @@ class MetadataCache:
     def forget_all(self) -> None:
         """Notifications may have been missed: clear the caches, except `pages`: the next open compares the versions."""
         self._reset_s = asyncio.get_running_loop().time()
-        if self.kernel is not None and not self._expires_soon:
-            self._doubted.append((self.attrs.inodes(), self.dirs.names()))
         if self.kernel is not None:
-            self.kernel.look_up_again()  # what it has cached could outlast the lease
+            pinned = {} if self.kernel.look_up_again() else self.dirs.pinned  # what it has cached could outlast the lease
+            if not self._expires_soon:
+                names = self.dirs.names() + [(ino, list(found)) for ino, found in pinned.items()]
+                self._doubted.append((self.attrs.inodes(), names))
             for ino in {handle.ino for handle in self.handles.dirs.values() if handle.fills is not None}:
                 self.kernel.invalidate_inode(ino, data=True)  # rewinddir(3) sends no request
         self.attrs.clear()
