@@ -132,6 +132,17 @@ def truncate(here: Path, there: Path) -> Iterator[None]:
     assert (there / "f").read_bytes() == PACKED[:10] + bytes(10) + b"x"
 
 
+def stream(here: Path, there: Path) -> Iterator[None]:
+    """Tiny files that fill several batches and packs."""
+    files = {str(number): random.Random(number).randbytes(4096) for number in range(700)}
+    yield
+    for name, data in files.items():
+        (here / name).write_bytes(data)
+    found = {path.name: path.read_bytes() for path in there.iterdir()}
+    yield
+    assert found == files
+
+
 def tmpfile(here: Path, there: Path) -> Iterator[None]:
     yield
     fd = os.open(here, os.O_TMPFILE | os.O_RDWR)
@@ -219,6 +230,13 @@ def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
 @pytest.mark.parametrize("case", [batch, refused_batch], ids=lambda case: case.__name__)
 def test_death_at_every_step_of_a_batch(mortal: Mortal, case: Case) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=False)
+
+
+@pytest.mark.soak
+def test_death_in_a_stream_of_tiny_files(cluster: Cluster) -> None:
+    with mounted(mount := Mortal(cluster, "stream")):
+        die_at_steps(mount, stream, itertools.count(997, 1499), twice=True)
+    require_clean(cluster)
 
 
 @pytest.mark.soak
