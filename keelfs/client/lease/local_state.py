@@ -286,7 +286,7 @@ class LocalState:
         del listing[SHED_ENTRIES:]
         self.partial.begin(ino, is_listed=True)
         self.partial.add_to_filter(ino, [codec.decode_listing(value)[2] for _, value in listing])
-        self.partial.unsettle()
+        self.partial.forget_resolved()
         return self._drop_entries(ino, listing)
 
     def _drop_entries(self, ino: int, listing: Iterable[tuple[bytes, bytes]]) -> list[int]:
@@ -344,7 +344,7 @@ class LocalState:
                 return result
         elif kind == "commit_slices":
             commit = request.commit_slices
-            if (result := self._new_files.fill(commit, self._inline_bytes, now_ns, self.version + 1)) is not None:
+            if (result := self._new_files.first_commit(commit, self._inline_bytes, now_ns, self.version + 1)) is not None:
                 self.version += 1
                 piece = commit.slices[0]
                 self._count_contents(piece.slice, piece.size)

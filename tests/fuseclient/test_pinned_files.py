@@ -71,7 +71,7 @@ async def test_changes_show(fs: FileSystem, meta: LocalMeta, how: str) -> None:
     assert await lookup(fs, ROOT, b"1") is None
 
 
-async def test_no_name_is_kept_of_a_directory_that_another_mount_leases(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_no_name_is_pinned_of_a_directory_that_another_mount_leases(fs: FileSystem, meta: LocalMeta) -> None:
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"0"), told=False)
     fs.cache.notified(pb.Notification(inval_directory={"ino": ROOT}))
     assert await lookup(fs, ROOT, b"0") is None
@@ -79,10 +79,27 @@ async def test_no_name_is_kept_of_a_directory_that_another_mount_leases(fs: File
 
 async def test_their_memory_is_bounded(fs: FileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     fs.forget(await epoch(fs))
-    assert not fs.cache.attrs.kept
-    monkeypatch.setattr(attr_cache, "KEPT_MAX", 5)
-    monkeypatch.setattr(dir_cache, "_KEPT_WEIGHT_MAX", 15)
+    assert not fs.cache.attrs.pinned
+    monkeypatch.setattr(attr_cache, "PINNED_MAX", 5)
+    monkeypatch.setattr(dir_cache, "_PINNED_WEIGHT_MAX", 15)
     await epoch(fs)
     fs.cache.dirs.grown(fs.cache.dirs.at(ROOT), 1)
-    assert len(fs.cache.attrs.kept) == 5
-    assert sum(map(len, fs.cache.dirs.kept.values())) <= 15
+    assert len(fs.cache.attrs.pinned) == 5
+    assert sum(map(len, fs.cache.dirs.pinned.values())) <= 15
+
+
+async def test_a_removed_file_is_not_pinned(fs: FileSystem) -> None:
+    ino = (await epoch(fs))[0]
+    await fs.names.unlink(ROOT, b"0", OWNER)
+    assert ino not in fs.cache.attrs.pinned
+
+
+async def test_an_old_kernel_drops_them_after_missed_notifications(fs: FileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before Linux 6.16, a name that the mount does not invalidate stays for all of `--entry-cache`."""
+    monkeypatch.setattr(Kernel, "look_up_again", lambda _: False)
+    monkeypatch.setattr(fs.cache, "_expires_soon", False)
+    fs.attach_kernel(kernel := Kernel())
+    fs.cache.forget_all()
+    fs.cache.reconnected()
+    await fs.cache.settled()
+    assert set(kernel.entries) == {(ROOT, name) for name in NAMES}
