@@ -7,7 +7,6 @@ connection flushes all data that is dirty at that moment, and receives a line of
 
 `files` and `bytes` are still dirty, and `connected` tells whether the metadata service answers. The last line has `done` and
 the number of files that `failed`; other files that it counts were written later. `lost`: changes were set aside or lost.
-In a crowd, `longer_s` is what the lease period exceeds the usual one by. Another mount can delay a change that much longer.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.local_socket import listening
-from keelfs.protos.lease_times import LEASE_S
 
 if TYPE_CHECKING:
     from keelfs.client.data.data_path import StoreDataPath
@@ -56,9 +54,7 @@ def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) -> Abs
             files, size = data.unsaved()
             failed, lost = storing.result() if done else (0, False)
             line = {"files": files, "bytes": size, "connected": meta.connected, "done": done, "failed": failed, "lost": lost}
-            lease_s = meta.attachment.lease_s
-            longer = {"longer_s": lease_s - LEASE_S} if lease_s > LEASE_S else {}  # older commands refuse the key
-            writer.write(json.dumps(line | longer).encode() + b"\n")
+            writer.write(json.dumps(line).encode() + b"\n")
             await writer.drain()
 
     return listening(path, answer, "`keelfs umount` cannot see what is stored")

@@ -1,14 +1,13 @@
 """The times of a lease, on which mounts and servers must agree (docs/internals/client-protocol.md, "The lease on caches").
 
 LEASE_S exceeds TRUSTED_S + CACHED_S by a tenth. That covers clocks of different rates, and timers that fire late.
-A session in a crowd has a longer lease period. TRUSTED_S grows in proportion.
 """
 
 from typing import Final
 
 #: For so long after a mount's last frame, the leader assumes that programs there see what the mount has cached.
 LEASE_S: Final = 5.0
-#: The longest lease period of a session.
+#: The longest lease period that release 0.2 gave a session.
 LEASE_MAX_S: Final = 20.0
 #: For so long after it sent a renewal that was granted, a mount answers from its caches.
 TRUSTED_S: Final = 3.5

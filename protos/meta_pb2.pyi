@@ -322,7 +322,7 @@ class Attached(_message.Message):
     uncached: _builtins.bool
     """the client has lost the right to cache: no change waits for it, so it must ask every time"""
     lease_s: _builtins.int
-    """the session's lease period; 0 = 5 s"""
+    """5, unless release 0.2 has opened the session. Later clients ignore it"""
     certificate_expires_s: _builtins.int
     """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
     cluster: _builtins.str

@@ -33,7 +33,6 @@ from keelfs.metaserver.settings import with_encoding_of
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protocol.wire import Received
 from keelfs.protos import meta_pb2
-from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
 
@@ -47,7 +46,7 @@ HERE: Final = frozenset(
 #: Notifications of the source that this node cannot generate itself.
 _PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "room_wanted"))
 
-#: How long a read with strong consistency waits for the source's state, if the source's lease period is the usual one.
+#: How long a read with strong consistency waits for the source's state.
 CONFIRM_S: Final = 10.0
 #: A source that is silent for so long is considered dead. It answers pings.
 SILENT_MAX_S: Final = 10
@@ -68,7 +67,7 @@ class SourceAway(ReplicationError):
 class ForwardedSession:
     """Implements Forwarded. `source` is the attached stream at the source; None: the source cannot be reached.
     `arrived` returns the source's index that the state here has reached. `ttl_s` is the session's time-to-live at the
-    source. `lease_s`: the longest lease period there, about; a new leader holds requests back for so long."""
+    source."""
 
     def __init__(
         self,
@@ -80,14 +79,12 @@ class ForwardedSession:
         limited: bool,
         arrived: Callable[[], int],
         settings_json: str = "",
-        lease_s: float = LEASE_S,
     ) -> None:
         self.session: Final = session
         self.barrier: Final = self._wait if strong else None
         self._settings_json = settings_json  # of the volume at the source
         self._ttl_s = ttl_s
         self._limited = limited
-        self._longer_s = lease_s - LEASE_S
         self._source = source
         self._arrived = arrived
         self._stream: Stream | None = None
@@ -178,8 +175,7 @@ class ForwardedSession:
         if self._source is not None:
             request = meta_pb2.Request(id=number, confirm=meta_pb2.Confirm())
             self._source.write(meta_pb2.ClientFrame(requests=[request.SerializeToString()]).SerializeToString())
-        wait_s = CONFIRM_S + self._longer_s
-        asyncio.get_running_loop().call_later(wait_s, lambda: self._tell(self._asked.pop(number, ()), SourceAway()))
+        asyncio.get_running_loop().call_later(CONFIRM_S, lambda: self._tell(self._asked.pop(number, ()), SourceAway()))
 
     def _tell(self, waiting: Sequence[Reached], error: ReplicationError | None) -> None:
         for reached in waiting:

@@ -24,7 +24,6 @@ from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
-from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
@@ -88,7 +87,6 @@ class ForwardedSessions:
                 limited=attached.limited,
                 arrived=self._arrived,
                 settings_json=attached.settings_json,
-                lease_s=lease_period.choose(attached.sessions, attached.ttl_ms / 1000),
             )
         self._forwarded_sessions.add(forwarded)
         return forwarded

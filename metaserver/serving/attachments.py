@@ -183,7 +183,6 @@ class Attachments:
                 permit,
                 limits,
                 replaces=not attach.diagnostic,
-                renews=attach.acknowledges and not attach.relayed,
             )
             if at_source is not None and attach.consistency != meta_pb2.LOCAL:
                 at_source.stands_in(session)

@@ -54,6 +54,7 @@ IDLE_S: Final = 10.0  # of silence, after which a session without a stream may b
 #: A new leader's sessions live longer by RETURN_S for each one that is back, until none has come for RETURNING_S.
 RETURN_S: Final = 0.02
 RETURNING_S: Final = 15.0
+CROWD: Final = 1024  # sessions that are still to come back
 
 
 class AttachRefused(MetaserverError):
@@ -186,7 +187,7 @@ class Sessions:
     @property
     def is_rush(self) -> bool:
         """Whether a crowd is still coming back after a failover."""
-        return self._awaited > lease_period.CROWD and self._clock() < self._returned_s + RETURNING_S
+        return self._awaited > CROWD and self._clock() < self._returned_s + RETURNING_S
 
     def get(self, number: int) -> LiveSession | None:
         return self._live.get(number)
@@ -213,10 +214,9 @@ class Sessions:
         limits: Sequence[SessionLimit] = (),
         *,
         replaces: bool = True,
-        renews: bool = False,
     ) -> LiveSession:
         """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
-        that one is in use. `replaces`: at a limit, it may close an abandoned one. `renews`: its client has a lease.
+        that one is in use. `replaces`: at a limit, it may close an abandoned one.
         Raises AttachRefused, ReplicationError."""
         identity = permit.caller.identity if permit is not None else ""
         while (under_way := self._opening.get(secret)) is not None:
@@ -226,8 +226,7 @@ class Sessions:
             return before
         secret = secret if secret and before is None else self._make_secret()
         async with self._admitting(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
-            logged = lease_period.secret_with(secret, lease_period.choose(len(self), self.ttl_s)) if renews else secret
-            result = await self._writes.call(ops.OpenSession(volume, root, logged, client[:CLIENT_CHARS_MAX], identity))
+            result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
         if result.errno:
             detail = result.detail or "the session was refused"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, result.errno))

@@ -20,7 +20,7 @@ from keelfs.core.lock.locks import F_WRLCK
 from keelfs.metaserver.port.listener import PortLimits
 from keelfs.metaserver.serving import attachments
 from keelfs.metaserver.serving.requests import RESULTS_MAX
-from keelfs.metaserver.session import budgets, lease_period, lock_counts, open_files, sessions, turns
+from keelfs.metaserver.session import budgets, lock_counts, open_files, sessions, turns
 from keelfs.metaserver.session.endings import OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
 from keelfs.metaserver.session.streams import Stream
@@ -30,6 +30,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
+from tests.long_leases import open_with_long_leases
 from tests.metaserver.stream_peer import Peer, channel, ino_of
 
 
@@ -146,7 +147,7 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 async def test_a_refusal_says_how_long_a_crashed_mount_in_a_crowd_counts(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_period, "CROWD", -10_000)
+    open_with_long_leases(monkeypatch)
     await site.grant("one", sessions=1)
     await site.client("one").peer(acknowledges=True)
     with pytest.raises(Disconnected, match="wait 20 s if one has crashed"):

@@ -25,12 +25,13 @@ from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.guard import RULES
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.session import lease_period, permits
+from keelfs.metaserver.session import permits
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import LEASE_MAX_S
 from keelfs.tls.certificates import make_client, make_missing
 from tests.access.granted import Site, secured
+from tests.long_leases import open_with_long_leases
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
 
@@ -237,7 +238,7 @@ async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatc
 
 async def test_a_session_outlasts_its_token_by_its_longer_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     """L1. A mount that is cut off still uses its directories."""
-    monkeypatch.setattr(lease_period, "CROWD", -10_000)
+    open_with_long_leases(monkeypatch)
     server, expires_s = holder.site.server, int(time.time()) + 600
     peer = await holder.attach(signed(holder.certs, exp=expires_s), acknowledges=True)
     session = server.leader_state.sessions.get(peer.attached.session)

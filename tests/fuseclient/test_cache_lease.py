@@ -15,9 +15,8 @@ from keelfs.client.session.cache_lease import CacheLease
 from keelfs.client.session.events import LOST
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.metaserver.session import lease_period
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.lease_times import CACHED_S, CLOCK_RATE_MAX, LEASE_MAX_S, LEASE_S, TRUSTED_S
+from keelfs.protos.lease_times import CACHED_S, CLOCK_RATE_MAX, LEASE_S, TRUSTED_S
 from tests.metaserver.stream_peer import serving
 from tests.waiting import until
 
@@ -70,27 +69,6 @@ def test_a_renewal_counts_from_when_it_was_sent() -> None:
     assert lease.lapses_s == 100 + TRUSTED_S
     lease.renewed()
     assert lease.lapses_s == 101 + TRUSTED_S
-
-
-@pytest.mark.parametrize(("announced_s", "due_s", "lapses_s"), [(0, 1, 3.5), (5, 1, 3.5), (20, 7.5, 14), (1 << 31, 7.5, 14)])
-def test_a_longer_lease_is_renewed_less_often(announced_s: int, due_s: float, lapses_s: float) -> None:
-    lease = CacheLease(0, announced_s)
-    assert lease.ask(0)
-    lease.renewed()
-    lease.used()
-    assert lease.lapses_s == lapses_s
-    assert [lease.ask(now_s) for now_s in (due_s - 0.5, due_s)] == [False, True]
-
-
-async def test_a_client_uses_the_lease_of_its_session(tmp_path: Path, time: Time, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_period, "CROWD", -10_000)
-    async with attached(tmp_path) as (client, resets):
-        time.now_s += LEASE_S
-        client.check_lease()
-        assert not resets
-        time.now_s += LEASE_MAX_S - LEASE_S
-        client.check_lease()
-        assert resets == [LOST]
 
 
 async def test_a_client_that_was_stopped_resets_its_caches_before_anything_else(tmp_path: Path, time: Time) -> None:

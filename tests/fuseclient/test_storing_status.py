@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from keelfs.admin.mounting.unmounting import Status
-from keelfs.client.session.attachment import Attachment
 from keelfs.fuseclient import storing_status
 
 
@@ -23,12 +22,11 @@ async def test_all_is_stored_only_when_the_servers_have_every_change(home: Path,
         return 0
 
     data: Any = SimpleNamespace(store=store, unsaved=lambda: (0, 0))
-    meta: Any = SimpleNamespace(connected=True, attachment=Attachment(lease_s=20), settled=lambda: settled)
+    meta: Any = SimpleNamespace(connected=True, settled=lambda: settled)
     async with storing_status.storing_status(home / "socket", data, meta):
         reader, writer = await asyncio.open_unix_connection(home / "socket")
         assert not json.loads(await reader.readline())["done"]
-        assert Status(**json.loads(await reader.readline())).longer_s == 15
-        meta.attachment = Attachment(lease_s=5)
+        assert not Status(**json.loads(await reader.readline())).stored
         settled.set_result(None)
         last = json.loads((await reader.read()).splitlines()[-1])
         writer.close()

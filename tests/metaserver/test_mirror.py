@@ -25,10 +25,10 @@ from keelfs.core.ops.repair import digest
 from keelfs.metaserver.mirror import follower, promotion
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.session import lease_period
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from keelfs.protos.lease_times import LEASE_MAX_S
+from tests.long_leases import open_with_long_leases
 from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -167,7 +167,7 @@ async def test_a_planned_promotion_gives_the_source_time_for_its_longest_lease(t
         timeouts_s.setdefault(method, timeout_s)
         return call(self, method, request, *timeout_s)
 
-    monkeypatch.setattr(lease_period, "CROWD", -10_000)
+    open_with_long_leases(monkeypatch)
     async with sites(tmp_path, "away") as (source, copy):
         await source.peer(acknowledges=True)
         await equal(source, copy)

@@ -11,7 +11,6 @@ from stream_peer import ino_of, serving
 
 from keelfs.core import keys
 from keelfs.metaserver.mirror import forwarded_session
-from keelfs.metaserver.session import lease_period
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -113,14 +112,6 @@ async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, m
                 last = await copy.peer(session=here.attached.session, secret=here.attached.secret)
                 assert not (await last.change(seq=2, create=meta_pb2.Create(parent=last.root, name=b"waits"))).errno
                 assert not (await last.lookup(b"waits")).errno
-
-
-async def test_a_strong_read_waits_longer_for_a_source_with_a_crowd(tmp_path, monkeypatch):
-    monkeypatch.setattr(forwarded_session, "CONFIRM_S", 0)
-    monkeypatch.setattr(lease_period, "choose", lambda *_: 100)
-    async with sites(tmp_path, "away") as (_, copy):
-        strong = await copy.peer(consistency=meta_pb2.STRONG)
-        assert (await strong.lookup(b"nothing")).errno == errno.ENOENT
 
 
 async def test_a_source_that_falls_silent_is_given_up(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from fake_cluster import cluster
 
 from keelfs.metaserver.serving import attachments, leader_activity
-from keelfs.metaserver.session import lease_period, sessions
+from keelfs.metaserver.session import sessions
 from keelfs.protos import meta_pb2 as pb
 from tests.activity.working import report
 from tests.waiting import until
@@ -25,7 +25,7 @@ async def rush(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_activity, "REPORTS_PER_S", float("inf"))
     async with cluster(tmp_path) as nodes:
         before = [(await nodes["n1"].peer()).attached for _ in range(6)]
-        monkeypatch.setattr(lease_period, "CROWD", 1)
+        monkeypatch.setattr(sessions, "CROWD", 1)
         nodes.log.lead("n2")
         await until(lambda: nodes.leader_state("n2"))
         leader = nodes.leader_state("n2")

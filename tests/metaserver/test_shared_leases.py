@@ -19,6 +19,7 @@ from keelfs.metaserver.session import lease_period
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S
+from tests.long_leases import open_with_long_leases
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -56,8 +57,8 @@ def clock(monkeypatch):
 
 @pytest.fixture
 def crowd(monkeypatch):
-    """Every session is opened as if ten thousand were open."""
-    monkeypatch.setattr(lease_period, "CROWD", lease_period.CROWD - 10_000)
+    """Every session is opened as release 0.2 did beside ten thousand others."""
+    open_with_long_leases(monkeypatch)
 
 
 async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
@@ -136,18 +137,10 @@ async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_
         ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
 
 
-@pytest.mark.parametrize(
-    ("sessions", "ttl_s", "period_s"), [(1024, 60, 5), (1500, 60, 12), (10_000, 600, 20), (10_000, 30, 10), (10_000, 2, 5)]
-)
-async def test_the_lease_period_grows_with_the_crowd_and_is_kept_in_the_secret(sessions, ttl_s, period_s):
-    assert lease_period.choose(sessions, ttl_s) == period_s
-    assert lease_period.of_secret(lease_period.secret_with(b"\xff" * 32, period_s)) == period_s
-
-
 async def test_a_change_waits_for_the_longer_lease_of_a_silent_mount_in_a_crowd(tmp_path, clock, crowd):
     async with serving(tmp_path) as harness:
         author, silent = await harness.peer(), await reader(harness)
-        assert (author.attached.lease_s, silent.attached.lease_s) == (LEASE_S, LEASE_MAX_S)
+        assert silent.attached.lease_s == LEASE_MAX_S
         silent.silent = True
         making = asyncio.create_task(author.create(b"f"))
         await until(lambda: silent.notes, "the invalidation")
@@ -158,13 +151,12 @@ async def test_a_change_waits_for_the_longer_lease_of_a_silent_mount_in_a_crowd(
         ino_of(await making)
 
 
-async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, monkeypatch, clock, crowd):
-    """L1. The crowd is gone by then, and the new leader's sessions would live shorter than this lease."""
+async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, clock, crowd):
+    """L1. The new leader's sessions would live shorter than this lease."""
     async with cluster(tmp_path) as nodes:
         gone = (await reader(nodes["n1"])).attached
-        monkeypatch.setattr(lease_period, "CROWD", 10_000)
         nodes.log.lead("n2")
-        assert (await nodes["n2"].stranger(Reader).attach(acknowledges=True)).attached.lease_s == LEASE_S
+        await until(lambda: nodes.leader_state("n2"))
         state = nodes.leader_state("n2")
         state.sessions.ttl_s = LEASE_S
         for step_s, is_awaited in ((LEASE_MAX_S - 1, True), (1, False)):

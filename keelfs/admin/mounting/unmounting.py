@@ -27,7 +27,7 @@ from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of
 
 NOTICE_S: Final = 2.0
-STALLED_S: Final = 20.0  # without progress; a longer lease period adds to it
+STALLED_S: Final = 20.0  # without progress
 END_S: Final = 30.0  # for the process to exit when everything is stored
 
 
@@ -40,7 +40,7 @@ class Status(NamedTuple):
     done: bool
     failed: int
     lost: bool = False
-    longer_s: float = 0.0
+    longer_s: float = 0.0  # only from a mount of release 0.2
 
     @property
     def stored(self) -> bool:

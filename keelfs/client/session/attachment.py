@@ -19,7 +19,6 @@ class Attachment:
     settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
     terms: Terms = field(default_factory=Terms)
     ttl_s: float = 0.0  # a silent session expires after so long
-    lease_s: float = 0.0  # the period of the lease on the caches; 0 if the service has named none
     certificate_expires_s: int = 0  # as in Attached
     #: Whether the volume has any byte limit (files/quota_reservation.py).
     limited: bool = False
@@ -43,7 +42,6 @@ class Attachment:
             settings=VolumeSettings.parse(attached.settings_json),
             terms=terms,
             ttl_s=max(attached.ttl_ms, 1) / 1000,
-            lease_s=attached.lease_s,
             certificate_expires_s=attached.certificate_expires_s,
             limited=attached.limited,
             cached_opens=attached.cached_opens,

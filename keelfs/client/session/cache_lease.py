@@ -13,12 +13,10 @@ import time
 from functools import partial
 from typing import Final
 
-from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S, TRUSTED_S
+from keelfs.protos.lease_times import TRUSTED_S
 
 #: A renewal is due after so long. Slightly less than two ticks (redial.py), so that every second tick sends one.
 RENEW_S: Final = 0.9
-#: So much of the time that a longer lease adds goes into the interval of renewals. The rest allows for a slow leader.
-_RENEW_PART: Final = 0.6
 
 #: Seconds. The event loop's clock is cached, and does not count the time for which the machine was suspended.
 lease_time: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
@@ -26,16 +24,13 @@ lease_time: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 class CacheLease:
     """The lease of one stream, whose attach was sent at `attached_s`. Without that time, it never lapses and needs no renewal.
-    From `lapses_s` on, nothing that the stream has delivered may be used. `period_s`: what the leader has announced.
-    `scale`: how many times as long as the usual one the lease is."""
+    From `lapses_s` on, nothing that the stream has delivered may be used."""
 
-    __slots__ = ("_asked_s", "_due_s", "_trusted_s", "_until_s", "lapses_s", "scale")
+    __slots__ = ("_asked_s", "_due_s", "_until_s", "lapses_s")
 
-    def __init__(self, attached_s: float = math.inf, period_s: float = LEASE_S) -> None:
-        self.scale = min(max(period_s, LEASE_S), LEASE_MAX_S) / LEASE_S
+    def __init__(self, attached_s: float = math.inf) -> None:
         self.lapses_s = math.inf
-        self._trusted_s = TRUSTED_S * self.scale
-        self._until_s = attached_s + self._trusted_s
+        self._until_s = attached_s + TRUSTED_S
         self._due_s = attached_s  # the first renewal tells the leader that the caches of earlier streams are gone
         self._asked_s: float | None = None
 
@@ -45,7 +40,7 @@ class CacheLease:
 
     def is_refused(self, now_s: float) -> bool:
         """Whether a renewal has waited for longer than it would be good for."""
-        return self._asked_s is not None and now_s >= self._asked_s + self._trusted_s
+        return self._asked_s is not None and now_s >= self._asked_s + TRUSTED_S
 
     def used(self) -> None:
         """The stream has delivered an answer, which may be cached."""
@@ -60,11 +55,11 @@ class CacheLease:
         """Whether the caller must send a renewal now. At most one is under way."""
         if self.is_renewing or now_s < self._due_s:
             return False
-        self._asked_s, self._due_s = now_s, now_s + RENEW_S + _RENEW_PART * (self._trusted_s - TRUSTED_S)
+        self._asked_s, self._due_s = now_s, now_s + RENEW_S
         return True
 
     def renewed(self) -> None:
         """The leader has granted the renewal."""
         if self._asked_s is not None:
-            self._until_s, self._asked_s = self._asked_s + self._trusted_s, None
+            self._until_s, self._asked_s = self._asked_s + TRUSTED_S, None
             self.lapses_s = max(self.lapses_s, self._until_s)

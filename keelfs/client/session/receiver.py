@@ -60,9 +60,8 @@ class FrameReceiver:
 
     def begin_lease(self, found: Found) -> None:
         """Begin the lease of a stream that has just attached."""
-        self.lease = CacheLease(found.asked_s, found.attached.lease_s) if found.attached.renews else CacheLease()
-        self.close()  # the new lease may need shorter ticks
-        self._tick_timer = self._clock.call_later(TICK_S * self.lease.scale, self._tick)
+        self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
+        self._tick_timer = self._tick_timer or self._clock.call_later(TICK_S, self._tick)
 
     def drop_lease(self) -> None:
         """The caller is about to reset the caches, and nothing fills them until the next stream."""
@@ -188,8 +187,7 @@ class FrameReceiver:
 
     def _tick(self) -> None:
         """Renew the lease, and check whether the server still answers."""
-        scale = self.lease.scale  # or else pings would cost the leader what fewer renewals save
-        self._tick_timer = self._clock.call_later(TICK_S * scale, self._tick)
+        self._tick_timer = self._clock.call_later(TICK_S, self._tick)
         stream = self._stream
         if stream is None:
             return
@@ -197,7 +195,7 @@ class FrameReceiver:
         if self._dialer.is_proxied and self.lease.is_refused(lease_time()):
             self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
-        doubt = self._pulse.tick(stream.received, self.answered, waiting=waiting, patience_s=self._dialer.crowd_s / scale)
+        doubt = self._pulse.tick(stream.received, self.answered, waiting=waiting, patience_s=self._dialer.crowd_s)
         self._renew()
         if doubt is Doubt.NONE:
             return
