@@ -101,6 +101,7 @@ nav:
   - Operations:
       - Run:
           - operations/clusters.md
+          - operations/sizing.md
           - operations/upgrade.md
           - operations/security.md
           - operations/replace-the-ca.md
@@ -133,6 +134,7 @@ nav:
           - internals/takeover.md
           - internals/snapshots.md
           - internals/proxies.md
+          - internals/prefetching.md
           - internals/invariants.md
           - internals/decisions/README.md
           - PLAN.md

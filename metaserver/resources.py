@@ -14,6 +14,7 @@ from keelfs.metaserver.replica.replication import NodeReplicator
 from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.prefetcher import Prefetcher
 from keelfs.metaserver.store.view import View
 from keelfs.protos.latency import Durations
 from keelfs.raft.membership import Member
@@ -28,6 +29,7 @@ class ServerResources:
     view: Callable[[], View]
     replicator: NodeReplicator
     pressure: Checkpointer
+    prefetcher: Prefetcher
     clock: Callable[[], float]
     on_fatal: Callable[[BaseException], None]
     policy: Policy

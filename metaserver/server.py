@@ -67,6 +67,7 @@ from keelfs.metaserver.session.permits import REVIEW_S
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.prefetcher import Prefetcher
 from keelfs.protos.latency import Durations
 from keelfs.raft.api import StateMachine
 from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
@@ -135,6 +136,7 @@ class Server:
         self._time = NodeTime(partial(machine.last_time, self.store))
         self._changelog = changelog = self._open_changelog()
         self._checkpointer = Checkpointer(self.store, on_durable=self._on_durable, on_failed=self._fatal, beside=changelog)
+        self._prefetcher = Prefetcher(self.store)
         self._applier = Applier(
             self.store,
             paused=self._checkpointer.paused,
@@ -144,6 +146,7 @@ class Server:
             on_applied=self._checkpointer.nudge,
             on_marked=self._on_marked,
             may_pause=True,
+            prefetcher=self._prefetcher,
         )
         self._replicator, self._cluster = make_replication(config, self._applier)
 
@@ -221,6 +224,7 @@ class Server:
             view=self.store.view,
             replicator=self._replicator,
             pressure=self._checkpointer,
+            prefetcher=self._prefetcher,
             clock=time.monotonic,
             on_fatal=self._fatal,
             policy=self.policy,
@@ -247,6 +251,7 @@ class Server:
         self._checkpointer.start()
         await self._replicator.start()
         self._recovered = True
+        self._prefetcher.start()
         self._check_membership()
         if self._replicator.status().index_last:
             self.resources.restart.found_state(next_slice(self.store))
@@ -316,6 +321,7 @@ class Server:
             await self._history.save()
         if self._verification is not None:
             await self._verification.close()
+        self._prefetcher.close()
         await self._applier.close()
         await self._checkpointer.close()
         self.store.close()

@@ -57,6 +57,7 @@ class StateMachine(Protocol):
         exception is fail-stop: the replicator stops, and every later call raises Stopped.
 
         UNFINISHED: the state is unchanged so far. The replicator lets the event loop run, and calls again with the same entry.
+        An `asyncio.Future` means the same, but the replicator waits for it first. It must not fail.
         """
 
     def skip(self, index: int) -> None:

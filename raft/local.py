@@ -152,16 +152,19 @@ class LocalReplicator:
         last = wal.last_index
         while (first := self._state.index_applied + 1) <= last:
             for entry in wal.read(first, last, self._options.replay_bytes):
-                self._replay_entry(entry)
+                await self._replay_entry(entry)
             if self._state.index_applied < first:
                 raise RuntimeError(f"the state machine did not advance when entry {first} was applied")
             await asyncio.sleep(0)
 
-    def _replay_entry(self, entry: Entry) -> None:
+    async def _replay_entry(self, entry: Entry) -> None:
         """Replay one entry. The log of a former cluster node also has entries that are not for the state machine."""
         if entry.kind == DATA:
-            while self._state.apply(entry.index, entry.term, entry.payload, None) is UNFINISHED:
-                pass
+            result = UNFINISHED
+            while result is UNFINISHED:
+                if isinstance(result := self._state.apply(entry.index, entry.term, entry.payload, None), asyncio.Future):
+                    await result
+                    result = UNFINISHED
         elif entry.kind == MARKER:
             self._state.mark(entry.index, entry.payload)
         else:
@@ -320,6 +323,9 @@ class LocalReplicator:
                 result = apply(index, TERM, payload, hint)
                 if result is UNFINISHED:
                     self._loop.call_soon(self._go_on_applying)
+                    return
+                if isinstance(result, asyncio.Future):
+                    result.add_done_callback(lambda _: self._go_on_applying())
                     return
                 durable.popleft()
                 done(result)

@@ -71,6 +71,13 @@ NODE: Final[Group[Server, Server]] = Group(
         ),
         Metric("keelfs_state_size_bytes", "gauge", "Size of the state on disk.", lambda it: it.store.stat().used_bytes),
         Metric(
+            "keelfs_state_page_faults_total",
+            "counter",
+            "Pages that were not in memory. A fault in the thread `prefetch` delays one request, and one in `loop` all.",
+            lambda it: it.resources.prefetcher.faults(),
+            ("thread",),
+        ),
+        Metric(
             "keelfs_log_size_bytes", "gauge", "Size of the log on disk.", lambda it: it.resources.replicator.status().log_bytes
         ),
         Metric("keelfs_log_sync_duration_seconds", "histogram", "Durable writes to the log.", lambda it: it.resources.syncs()),

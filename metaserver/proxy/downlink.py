@@ -172,6 +172,14 @@ class _Downlink:
     # --- watches ---
 
     def share(self, item: link_pb2.LinkItem) -> None:
+        """The proxy has read these inodes, but here they may be on disk only."""
+        resources, read = self._leader.resources, partial(footprint.find_all, numbers=list(item.share.inodes))
+        if resources.prefetcher.is_on and resources.prefetcher.would_block(partial(read, resources.store)):
+            resources.prefetcher.prefetch(self, [read]).add_done_callback(lambda _: self._share(item))
+        else:
+            self._share(item)
+
+    def _share(self, item: link_pb2.LinkItem) -> None:
         """Grant shared leases, when no other session holds the inodes exclusively."""
         m, leases = item.share, self._leader.leases
         held: list[int] = []
@@ -180,7 +188,7 @@ class _Downlink:
                 ino for one in footprint.find_all(self._leader.resources.store, list(m.inodes)) for ino in leases.covering(one)
             ]
         if wanted := leases.grace(m.volume, m.session) or leases.in_the_way(m.session, held):
-            leases.wait(wanted, partial(self.share, item))
+            leases.wait(wanted, partial(self._share, item))
             return
         watcher = self._watcher_of(m.volume)
         for ino in m.inodes:

@@ -19,14 +19,17 @@ import threading
 import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, reads, volumes
 from keelfs.core.cluster import formats, succession
 from keelfs.core.entry import Entry, Item, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState
+from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.write_buffer import WriteBuffer
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
@@ -35,9 +38,10 @@ from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.stepwise import Application, Steps
 from keelfs.metaserver.store import marks, state_copy, state_stream
 from keelfs.metaserver.store.api import Incoming, Store, check_applied, check_digest
-from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull
+from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull, WouldBlock
 from keelfs.metaserver.store.marks import Marks, StateDigest
 from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.metaserver.store.prefetcher import LOG, Prefetcher
 from keelfs.metaserver.store.view import View
 from keelfs.raft.api import UNFINISHED
 
@@ -45,6 +49,8 @@ _log = get_logger(__name__)
 
 #: The limit on open captures: each keeps the store's file from reusing pages.
 CAPTURES_MAX: Final = 4
+#: One thread prefetches for so many items of an entry.
+_PREFETCH_ITEMS: Final = 8
 
 
 class EntryFailed(MetaserverError):
@@ -108,11 +114,14 @@ class Applier:
         on_applied: Callable[[], None] = lambda: None,
         on_marked: Callable[[int, bytes], None] = lambda index, payload: None,
         may_pause: bool = False,
+        prefetcher: Prefetcher | None = None,
     ) -> None:
         """`paused`: a context manager that holds back checkpoints; it and `overloaded` belong to the Checkpointer. `changelog`:
         gets a record of every entry. `waived`: indexes of entries whose failing operations are refused (waivers.py).
         `on_applied` is called after each entry, and `on_marked` after each marker, on every node. `may_pause`: a costly
-        entry takes several calls of `apply` (stepwise.py)."""
+        entry takes several calls of `apply` (stepwise.py). With a `prefetcher`, so does one whose pages are not in memory."""
+        self._prefetcher = prefetcher
+        self._prefetched = 0  # the index of an entry
         self._may_pause = may_pause
         self._unfinished: Application | None = None
         self.observers: Observers | None = None
@@ -147,7 +156,7 @@ class Applier:
 
     def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
         """Apply one committed entry, notify the observers, and return the results in the order of its items; or
-        UNFINISHED."""
+        UNFINISHED, or a future."""
         store, changelog = self._store, self._changelog
         work, self._unfinished = self._unfinished, None
         if work is None or work.entry.index != index:
@@ -156,12 +165,14 @@ class Applier:
         entry = work.entry
         counters = volumes.counters(store) if entry.switched and changelog is not None else ()
         try:
-            if not work.advance(may_pause=self._may_pause):
+            if not self._advance(work):
                 self._unfinished = work
                 if self.observers is not None:
                     self.observers.on_costly(entry.items, work.costs)
                 return UNFINISHED
             results: Sequence[Result] = work.results
+        except WouldBlock:
+            return self._prefetch(work)
         except DETERMINISTIC:
             results = self._contain(entry)
         store.mark_applied(index)
@@ -176,6 +187,21 @@ class Applier:
                 self.observers.on_costly(entry.items, work.costs)
         self._on_applied()
         return results
+
+    def _advance(self, work: Application) -> bool:
+        if self._prefetcher is None or not self._prefetcher.is_on or work.entry.index == self._prefetched:
+            return work.advance(may_pause=self._may_pause)
+        return self._prefetcher.attempt(partial(work.advance, may_pause=self._may_pause))
+
+    def _prefetch(self, work: Application) -> asyncio.Future[None]:
+        """Undo the attempt. Threads apply the remaining items to buffers, only to read their pages."""
+        assert self._prefetcher is not None
+        self._store.take_back()
+        entry, self._prefetched = work.entry, work.entry.index
+        # Without `after`, because a thread does not see the results of the others.
+        items = tuple([item._replace(after=0) for item in entry.items[max(len(work.results) - 1, 0) :]])
+        parts = [entry._replace(items=items[at : at + _PREFETCH_ITEMS]) for at in range(0, len(items) or 1, _PREFETCH_ITEMS)]
+        return self._prefetcher.prefetch(LOG, [partial(_rehearse, part) for part in parts])
 
     def _contain(self, entry: Entry) -> Sequence[Result]:
         """Apply a failed entry again, refusing the operations that fail."""
@@ -276,6 +302,10 @@ class Applier:
             if not work.cancelled() and work.exception() is None:
                 work.result().discard()
             raise
+
+
+def _rehearse(entry: Entry, txn: ReadTxn) -> None:
+    machine.apply(WriteBuffer(cast(WriteTxn, txn)), entry)  # a buffer writes below only when it is committed
 
 
 def _receive(store: Store, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event) -> Incoming:

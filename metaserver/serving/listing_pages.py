@@ -71,7 +71,7 @@ class _Page:
         return packed_entries.pack(self.encoded)
 
 
-def _first_chunk(txn: ReadTxn, file: Inode) -> bytes:
+def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
     """Empty if it is large or damaged. An Open of that file then gets it, or reports the damage."""
     try:
         slices = reads.first_chunk(txn, file, _EXTENTS_MAX, _INLINE_BYTES_MAX)
@@ -170,7 +170,7 @@ class ListingPages:
                 count = next(at for at, one in enumerate(page.entries) if one.inode is file)
                 page = page._replace(entries=page.entries[:count], eof=False)
                 break
-            chunks[file.ino] = chunk = _first_chunk(self._txn, file)
+            chunks[file.ino] = chunk = first_chunk(self._txn, file)
             size += len(chunk)
         response.eof = page.eof
         return _add_entries(response, page, hidden, chunks), size + sum([len(one.name) + _ENTRY_BYTES for one in page.entries])

@@ -196,20 +196,24 @@ def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
     stream.account(0)
 
 
+def page_limit(stream: Stream, m: meta_pb2.ReadDir) -> int:
+    """The most entries that one page of this listing has."""
+    limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
+    if m.first_chunks and m.attrs:
+        return min(limit, _FIRST_CHUNKS_MAX if is_live(m.ino) else _SNAPSHOT_FIRST_CHUNKS_MAX)
+    return limit if is_live(m.ino) else min(limit, _SNAPSHOT_ENTRIES_MAX)
+
+
 def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     m = r.readdir
-    limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
-    if not is_live(m.ino):
-        limit = min(limit, _SNAPSHOT_ENTRIES_MAX)
     directory, unlisted = reads.listable(query.txn, m.ino, wire.decode_cred(m.cred))
     ino, interest = _own(session, directory).ino, query.interest
     interest.saw(stream, directory)
     interest.watch(stream, ino)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
-    key = PageKey(ino, m.after, limit, m.attrs, unlisted)
+    key = PageKey(ino, m.after, page_limit(stream, m), m.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)
     if m.first_chunks and m.attrs:
-        key = key._replace(limit=min(limit, _FIRST_CHUNKS_MAX if is_live(ino) else _SNAPSHOT_FIRST_CHUNKS_MAX))
         linked, size = query.pages.answer_with_chunks(response, key, hidden_among)
     else:
         linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)

@@ -1,6 +1,6 @@
 """Carries out the requests of a frame, and queues their answers.
 
-    the identity's turn -> the guard -> leases in the way -> the log (changes) or the read barrier and queries.py (reads)
+    the identity's turn -> pages on disk -> the guard -> leases in the way -> the log, or the read barrier and queries.py
 
 There is no task per frame or request.
 Changes are answered by a callback when their entry is applied. Reads are answered while the frame is processed; in a cluster,
@@ -11,7 +11,7 @@ turn waits in the stream's lane (session/turns.py).
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Final, Protocol, TypeVarTuple
 
@@ -28,6 +28,7 @@ from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.serving import read_only
+from keelfs.metaserver.serving.cold_requests import READS, ColdRequests
 from keelfs.metaserver.serving.queries import QUERIES, Queries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import changes_data
@@ -77,6 +78,7 @@ class Requests:
     def __init__(
         self,
         queries: Queries,
+        cold: ColdRequests,
         writes: Writes,
         locks: LockCounts,
         acknowledgements: Acknowledgements,
@@ -85,6 +87,7 @@ class Requests:
     ) -> None:
         self._txn = queries.txn
         self._queries = queries
+        self._cold = cold
         self._open_files = queries.open_files
         self._reservations = queries.reservations
         self._lessor = queries.lessor
@@ -97,9 +100,17 @@ class Requests:
         self._policy = policy
         self._streams = streams
 
-    def carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], *, reported: bool = False) -> None:
-        """Call this within a turn of the stream's lane. `reported`: see Admission.defers."""
-        self._watched(self._carry_out, session, stream, requests, reported)
+    def carry_out(
+        self,
+        session: LiveSession,
+        stream: Stream,
+        requests: list[wire.Received],
+        reported: bool = False,
+        warm: Container[int] = (),
+    ) -> None:
+        """Call this within a turn of the stream's lane. `reported`: see Admission.defers. `warm`: the ids of the requests
+        whose pages were prefetched."""
+        self._watched(self._carry_out, session, stream, requests, reported, warm)
 
     def _watched(self, work: Callable[[LiveSession, *Ts], None], session: LiveSession, *arguments: *Ts) -> None:
         """Run work that names each of its requests to the watchdog."""
@@ -112,13 +123,15 @@ class Requests:
             WATCHDOG.request = None  # it may have interrupted the line above
             self._streams.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
 
-    def _carry_out(self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool) -> None:
+    def _carry_out(
+        self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool, warm: Container[int]
+    ) -> None:
         # This loop runs for every request of every mount, so it looks up what it can only once.
         changes, queries, barrier = wire.CHANGES, self._queries, stream.barrier
         waiting: Reads = []
         may_wait = self._obstacles.concerns(stream)
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
-        share, throttle, waiting_bytes = lane.share, lane.throttle, 0
+        share, throttle, waiting_bytes, prefetcher = lane.share, lane.throttle, 0, self._cold.prefetcher
         for request, sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
@@ -127,10 +140,16 @@ class Requests:
             # `is_tight` is the cheap half of `may_write`. The rest of the frame waits as a whole, to keep its order.
             is_tight = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
             if clock() > lane.ends_s or (is_tight and not lane.may_write):
-                rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported=reported)
+                rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported, warm)
                 lane.interrupt(rest, writes=is_change)
                 break
             raw, WATCHDOG.request = sent, request
+            if prefetcher.is_on and request.id not in warm and self._cold.would_block(stream, request, kind):
+                if kind in READS:
+                    self._prefetch_read(session, stream, (request, sent), reported)
+                    continue
+                self._prefetch_rest(session, stream, [(request, sent), *pending], reported)
+                break
             if stream.guard is not None and kind:
                 if self._is_refused(session, stream, request, kind):
                     continue
@@ -161,6 +180,19 @@ class Requests:
             answer = partial(self._answer_reads, session, stream, waiting)
             barrier(lambda error: lane.resume(partial(answer, error), waiting_bytes))
 
+    def _prefetch_read(self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool) -> None:
+        """Put off one read. It begins again from the guard, so it sees the state and the leases of that moment."""
+        stream.in_flight += 1
+        stream.lane.hold(_waiting_bytes(received))
+        done = self._cold.prefetch(stream, [received[0]])
+        done.add_done_callback(lambda _: self._resume(session, stream, received, reported, (received[0].id,)))
+
+    def _prefetch_rest(self, session: LiveSession, stream: Stream, rest: list[wire.Received], reported: bool) -> None:
+        """Changes keep their order, so the whole lane waits. Those of one frame wait for the disk together."""
+        ordered = [request for request, _ in rest if request.WhichOneof("op") not in READS]
+        again = partial(self.carry_out, session, stream, rest, reported, {request.id for request in ordered})
+        stream.lane.interrupt(again, after=self._cold.prefetch(stream, ordered))
+
     def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
         """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
         again = partial(self._resume, session, stream, received)
@@ -170,10 +202,12 @@ class Requests:
             stream.lane.hold(_waiting_bytes(received))
         return deferred
 
-    def _resume(self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool) -> None:
-        """The leases in a request's way were returned. Others may be in its way by now."""
+    def _resume(
+        self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool, warm: Container[int] = ()
+    ) -> None:
+        """A request has waited for leases or pages. Other leases may be in its way by now."""
         stream.in_flight -= 1
-        stream.lane.resume(partial(self.carry_out, session, stream, [received], reported=reported), _waiting_bytes(received))
+        stream.lane.resume(partial(self.carry_out, session, stream, [received], reported, warm), _waiting_bytes(received))
 
     def _is_refused(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
         """Ask the stream's guard, and answer a request that it refuses."""

@@ -39,6 +39,7 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import open_claims
 from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.serving.cold_requests import ColdRequests
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
 from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.serving.renewals import Renewals
@@ -112,7 +113,8 @@ class SessionStreams:
         self._streams: set[Stream] = set()
         self._forwarded: dict[Stream, Forwarded] = {}  # at a mirror or a proxy
         self._renewals = Renewals(attachments.barrier, self.ending_of, self._leases.may_hold)
-        self._requests = Requests(queries, writes, locks, acknowledgements, resources.policy, self)
+        cold = ColdRequests(resources.prefetcher, queries.txn)
+        self._requests = Requests(queries, cold, writes, locks, acknowledgements, resources.policy, self)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks = BackgroundTasks()
         self._closed: Ending | None = None

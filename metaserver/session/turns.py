@@ -9,6 +9,7 @@ takes microseconds, so an identity loses time only to others that have work. Wit
     its share has too many changes in the log   the result of one of them
     its client has too many costly ones there   the same (limits/throttle.py)
     its stream has too many answers pending     the stream, when it has sent some (`on_relief`)
+    its next change waits for the disk          the end of the prefetch (`after`)
 
 A new frame runs between `begin` and `finish`, or else goes to `put_off`. Work that reaches the end of the turn gives its rest
 to `interrupt`. A request that has waited for a lease or a read barrier comes back through `resume`.
@@ -180,6 +181,7 @@ class _Job(NamedTuple):
     work: Callable[[], object]
     size: int = 0
     writes: bool = False  # it begins with a change
+    after: asyncio.Future[None] | None = None
 
 
 class Lane:
@@ -242,10 +244,13 @@ class Lane:
         self.hold(size)
         self._wait()
 
-    def interrupt(self, rest: Callable[[], None], *, writes: bool = False) -> None:
-        """The running work continues with `rest` in a later turn. `writes`: it needs room in the write queue."""
+    def interrupt(self, rest: Callable[[], None], *, writes: bool = False, after: asyncio.Future[None] | None = None) -> None:
+        """The running work continues with `rest` in a later turn. `writes`: it needs room in the write queue. It waits for
+        `after`, and so does all work behind it."""
         assert self._running is not None
-        self._running.appendleft(_Job(rest, self._running_bytes, writes))
+        self._running.appendleft(_Job(rest, self._running_bytes, writes, after))
+        if after is not None:
+            after.add_done_callback(lambda _: self._look())
         self.hold(self._running_bytes)
         self._wait()
 
@@ -343,7 +348,7 @@ class Lane:
         queue, stream = self._resumed or self._frames, self.stream
         if not queue or stream.ending is not None:
             return bool(queue)
-        if self.is_write_blocked or self._is_backed_up:
+        if self.is_write_blocked or self._is_backed_up or not ((after := queue[0].after) is None or after.done()):
             return False
         in_flight_max = IN_FLIGHT_MIN if self._is_crowded else self._in_flight_max
         return queue is self._resumed or stream.in_flight < in_flight_max

@@ -5,6 +5,8 @@ overlay       one layer of changes in memory
 lmdb_store    the durable bottom layer; only it, data_file, dense_writer, incoming and lmdb_errors import lmdb
 layered       the layers as one map: what `apply` and the queries work on
 checkpointer  when layers go down, and what the server must know about that
+residency     reads that raise instead of waiting for the disk
+prefetcher    threads that wait for the disk in place of the event loop
 view          the state as of one index, while it goes on changing
 state_stream  the state as bytes: in state images, and to be compared
 state_copy    the state as LMDB copies it: in state images, from format 8 on

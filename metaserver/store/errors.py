@@ -38,3 +38,7 @@ class StoreDenied(StoreError):
 
 class StoreMissing(StoreError):
     """There is no store here, and none should be created."""
+
+
+class WouldBlock(StoreError):
+    """A read that must not wait needs a page that is not in memory, or may not be."""

@@ -18,12 +18,13 @@ Only one thread may use this object, except for `write_frozen`. A `view` may be 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from keelfs.core.chain import fold
+from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
 from keelfs.metaserver.store.api import Incoming, check_applied, check_digest
 from keelfs.metaserver.store.incoming import IncomingFile
@@ -31,7 +32,10 @@ from keelfs.metaserver.store.lmdb_store import MAP_BYTES, LmdbStore, StoreStat
 from keelfs.metaserver.store.overlay import ABSENT, Overlay
 from keelfs.metaserver.store.pacing import STRETCH_KEYS
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE
-from keelfs.metaserver.store.view import View
+from keelfs.metaserver.store.residency import ResidentReads
+from keelfs.metaserver.store.view import Source, View
+
+_T = TypeVar("_T")
 
 #: Limits of the cache of reads: keys, and bytes of a value. Inodes fit.
 _READS_MAX: Final = 1024
@@ -43,6 +47,8 @@ class LayeredStore:
 
     def __init__(self, disk: LmdbStore) -> None:
         self._disk = disk
+        self._resident = ResidentReads(disk, disk.data_path)
+        self._bottom: ReadTxn = disk  # one of these two
         self._hot = Overlay()
         self._frozen: Overlay | None = None
         # Recent reads below the hot layer. Most operations ask for the same few keys, often missing ones: fence, trash, ...
@@ -106,12 +112,30 @@ class LayeredStore:
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         if not prefix or prefix[0] == RESERVED_BYTE or len(prefix) > KEY_MAX:
             raise ValueError(f"cannot scan for the prefix {prefix[:20]!r}")
-        merged = self._disk.scan(prefix, after)
+        merged = self._bottom.scan(prefix, after)
         for layer in (self._frozen, self._hot):
             changes = layer.scan(prefix, after) if layer is not None else None
             if changes is not None:
                 merged = merge(changes, merged)
         return merged
+
+    def without_blocking(self, work: Callable[[], _T]) -> _T:
+        """Run `work`, in which `get` and `scan` raise WouldBlock instead of waiting for the disk. No scan may outlast it."""
+        self._resident.begin()
+        try:
+            self._bottom = self._resident
+            return work()
+        finally:
+            self._bottom = self._disk
+
+    @property
+    def layers(self) -> list[Mapping[bytes, bytes | None]]:
+        """The changes in memory, the newest first. Another thread may look up single keys, and gets no consistent state."""
+        return [layer.changes for layer in (self._hot, self._frozen) if layer is not None]
+
+    def disk_reader(self) -> Source:
+        """Like LmdbStore.reader."""
+        return self._disk.reader()
 
     def mark_applied(self, index: int) -> None:
         check_applied(self._index_applied, index)
@@ -124,7 +148,7 @@ class LayeredStore:
 
     def take_back(self) -> list[bytes]:
         writes = self._hot.trace.copy()
-        self._hot.take_back(self._below)
+        self._hot.take_back()
         return writes
 
     def skip(self, index: int) -> None:
@@ -147,6 +171,7 @@ class LayeredStore:
         if not isinstance(incoming, IncomingFile):
             raise TypeError(f"not made by `receive`: {incoming!r}")
         check_applied(self._index_applied, incoming.index)
+        self._resident.forget()
         self._disk.adopt(incoming)
         self._hot.detach()
         self._reads.clear()
@@ -178,6 +203,7 @@ class LayeredStore:
         many keys at once takes noticeable time (see Overlay.dissolve)."""
         if self._frozen is None:
             raise RuntimeError("there is no frozen layer")
+        self._resident.forget()
         self._disk.renew()
         self._disk.grow_in_time()
         dropped, self._frozen = self._frozen, None
@@ -224,6 +250,7 @@ class LayeredStore:
 
     def close(self) -> None:
         self._reads.clear()
+        self._resident.forget()
         self._disk.close()
 
     def _below(self, key: bytes) -> bytes | None:
@@ -231,7 +258,7 @@ class LayeredStore:
         reads, frozen = self._reads, self._frozen
         if key in reads:
             return reads[key]
-        value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._disk.get(key)
+        value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._bottom.get(key)
         if value is None or len(value) <= _READ_BYTES_MAX:
             if len(reads) >= _READS_MAX:
                 reads.clear()

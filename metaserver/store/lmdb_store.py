@@ -127,6 +127,10 @@ class LmdbStore:
             raise
 
     @property
+    def data_path(self) -> Path:
+        return self._data
+
+    @property
     def index(self) -> int:
         """The applied index of the checkpoint that `get` and `scan` see."""
         return self._record.index

@@ -9,7 +9,7 @@ for the scans that are shorter.
 It also keeps the writes of the entry that is being applied, in order, for the chain digest (chain.py), and what each of them
 has replaced, so that they can be taken back: `trace` and `replaced`, which `settle` empties after each entry.
 
-Keys are never taken out, only marked deleted, until the whole layer is dropped. A scan is positioned when it is called;
+Keys are only marked deleted, and never leave the index, until the layer is dropped. A scan is positioned when it is called;
 writing to the layer while it is open is a caller's error (core/txn.py). Not thread-safe, except that any number of threads
 may read `changes` of a layer that nobody writes to any more.
 """
@@ -17,8 +17,8 @@ may read `changes` of a layer that nobody writes to any more.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Iterator
+from itertools import chain, filterfalse
 from typing import Final
 
 from keelfs.core.chain import DELETED
@@ -46,7 +46,18 @@ _KEYS_FROM: Final = bytes([RESERVED_BYTE + 1])
 
 
 class Overlay:
-    __slots__ = ("_groups", "_heads", "_new", "_sorted", "_sorted_heads", "changes", "replaced", "trace", "value_bytes")
+    __slots__ = (
+        "_groups",
+        "_heads",
+        "_new",
+        "_sorted",
+        "_sorted_heads",
+        "_taken_back",
+        "changes",
+        "replaced",
+        "trace",
+        "value_bytes",
+    )
 
     def __init__(self) -> None:
         #: The layer itself: what get() of the layers reads.
@@ -55,6 +66,7 @@ class Overlay:
         self.trace: list[bytes] = []  # the writes since it was last emptied, as chain.fold wants them
         self.replaced: list[bytes | None] = []  # what this layer had under the key of each of them; ABSENT = nothing
         self._new: list[bytes] = []  # keys that are not in the index yet
+        self._taken_back: set[bytes] = set()  # keys that are in the index, and may not be in `changes`
         self._groups: dict[bytes, list[bytes] | bytes] = {}  # most have one key, stored without a list: many lists cost time
         self._heads: dict[int, list[bytes]] = {}  # first byte -> the groups' names
         self._sorted: dict[bytes, int] = {}  # group -> how many of its keys, from the front, are in order
@@ -100,17 +112,20 @@ class Overlay:
         self.trace.clear()
         self.replaced.clear()
 
-    def take_back(self, below: Callable[[bytes], bytes | None]) -> None:
-        """Undo the writes since `settle`. `below` reads the value under this layer: a key that was new here stays, with the
-        value from below."""
+    def take_back(self) -> None:
+        """Undo the writes since `settle`."""
+        self._index()
         changes, trace = self.changes, self.trace
         for at in reversed(range(len(self.replaced))):
             first, second = trace[2 * at : 2 * at + 2]
             key = second if first == DELETED else first
             old = self.replaced[at]
-            value = below(key) if old is ABSENT else old
-            self.value_bytes += len(value or b"") - len(changes[key] or b"")
-            changes[key] = value
+            self.value_bytes -= len(changes.pop(key) or b"")
+            if old is ABSENT:
+                self._taken_back.add(key)
+            else:
+                self.value_bytes += len(old or b"")
+                changes[key] = old
         self.settle()
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[Change] | None:
@@ -123,6 +138,8 @@ class Overlay:
         else:
             heads = self._head_range(prefix, after)
             keys = chain.from_iterable(self._group_range(head, prefix, after) for head in heads)
+        if self._taken_back:
+            keys = filter(self.changes.__contains__, keys)
         first = next(keys, None)
         if first is None:
             return None
@@ -159,7 +176,7 @@ class Overlay:
     def _index(self) -> None:
         """Add the new keys to their groups."""
         groups, heads = self._groups, self._heads
-        for key in self._new:
+        for key in filterfalse(self._taken_back.__contains__, self._new) if self._taken_back else self._new:
             head = key[:GROUP_BYTES]
             group = groups.get(head)
             if group is None:

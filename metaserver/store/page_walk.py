@@ -1,4 +1,4 @@
-"""Reading an LMDB file's pages without mapping it, for two questions that LMDB does not answer.
+"""Reading an LMDB file's pages without mapping it, for three questions that LMDB does not answer.
 
 *Is every page there that is referred to?* LMDB trusts its file: reading a mapped page that was cut off kills the process
 (SIGBUS), and a page of zeros leads it anywhere. Its header says how many pages there are, but the file may rightly be shorter:
@@ -8,6 +8,8 @@ It is done when a file is short, and on demand.
 
 *Which keys share a page?* (`PageFile.leaf_around`), asked by dense_writer.py about the last committed state.
 
+*Which pages does a read touch?* (`PageFile.span_around`), asked by residency.py.
+
 Knows the page format of LMDB 0.9 on 64-bit little-endian machines (data version 1), and nothing of what is in the pages.
 """
 
@@ -16,6 +18,7 @@ from __future__ import annotations
 import os
 import struct
 from bisect import bisect_right
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -52,6 +55,16 @@ class Leaf(NamedTuple):
 
     keys: list[bytes]
     node_bytes: list[int]
+
+
+class Span(NamedTuple):
+    """One page has the keys from `low` to before `high` (None: no end), and `last` is its greatest. `large`: the values that
+    lie on pages of their own, as the first page and their count."""
+
+    low: bytes
+    high: bytes | None
+    last: bytes
+    large: dict[bytes, tuple[int, int]]
 
 
 def check_pages(path: Path) -> None:
@@ -96,13 +109,21 @@ class PageFile:
             os.close(self._fd)
             raise
         self._page_bytes = self.meta.page_bytes
-        self._pages = os.fstat(self._fd).st_size // self._page_bytes
+        self.size: Final = os.fstat(self._fd).st_size
+        self._pages = self.size // self._page_bytes
+        self._branches: dict[int, tuple[bytes, int, tuple[int, ...]]] = {}  # those that `span_around` has read
 
     def __enter__(self) -> PageFile:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         os.close(self._fd)
+
+    def fileno(self) -> int:
+        return self._fd
 
     @property
     def page_bytes(self) -> int:
@@ -121,6 +142,26 @@ class PageFile:
             child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
             number, depth = _child_at(page, offsets[child]), depth + 1
 
+    def span_around(self, key: bytes, before_read: Callable[[int], None]) -> Span:
+        """Of the page that `key` is on, or would be on. `before_read` gets the number of each page, and may raise."""
+        number, low, high = self.meta.roots[1], b"", None
+        for depth in range(_DEPTH_MAX):
+            if (read := self._branches.get(number)) is None:
+                before_read(number)
+                read = self._read(number, depth)
+            page, flags, offsets = read
+            if not offsets:
+                break
+            if not flags & _BRANCH:
+                large = {_key_at(page, at): self._large(page, at) for at in offsets if page[at + 4] & _BIG_VALUE}
+                return Span(low, high, _key_at(page, offsets[-1]), large)
+            self._branches[number] = read
+            child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
+            low = _key_at(page, offsets[child]) if child else low
+            high = _key_at(page, offsets[child + 1]) if child + 1 < len(offsets) else high
+            number = _child_at(page, offsets[child])
+        raise StoreCorrupt(f"{self._path}: page {number} is damaged")
+
     def check_tree(self, number: int, depth: int = 0) -> None:
         """The page `number` and everything below it."""
         page, flags, offsets = self._read(number, depth)
@@ -129,10 +170,8 @@ class PageFile:
                 self.check_tree(_child_at(page, at), depth + 1)
             return
         for at in offsets:
-            low, high, flags, key_bytes = _NODE.unpack_from(page, at)
-            if flags & _BIG_VALUE:
-                (first,) = _PAGE_NUMBER.unpack_from(page, at + _NODE.size + key_bytes)
-                self._overflow(first, low | high << 16)
+            if page[at + 4] & _BIG_VALUE:
+                self._overflow(*self._large(page, at))
 
     def _read(self, number: int, depth: int) -> tuple[bytes, int, tuple[int, ...]]:
         """The page, its flags, and where its nodes start."""
@@ -144,12 +183,17 @@ class PageFile:
         if own != number or kind not in (_BRANCH, _LEAF) or not _HEADER.size <= lower <= upper <= self._page_bytes:
             raise StoreCorrupt(f"{self._path}: page {number} is damaged")
         offsets = struct.unpack_from(f"<{(lower - _HEADER.size) // 2}H", page, _HEADER.size)
-        if depth > _DEPTH_MAX or not all(upper <= at <= self._page_bytes - _NODE.size for at in offsets):
+        if depth > _DEPTH_MAX or (offsets and not upper <= min(offsets) <= max(offsets) <= self._page_bytes - _NODE.size):
             raise StoreCorrupt(f"{self._path}: page {number} is damaged")
         return page, flags, offsets
 
-    def _overflow(self, first: int, value_bytes: int) -> None:
-        pages = (_HEADER.size + value_bytes - 1) // self._page_bytes + 1
+    def _large(self, page: bytes, at: int) -> tuple[int, int]:
+        """The first page of a node's large value, and how many it has."""
+        low, high, _, key_bytes = _NODE.unpack_from(page, at)
+        first = int.from_bytes(page[(start := at + _NODE.size + key_bytes) : start + _PAGE_NUMBER.size], "little")
+        return first, (_HEADER.size + (low | high << 16) - 1) // self._page_bytes + 1
+
+    def _overflow(self, first: int, pages: int) -> None:
         if first + pages > self._pages:
             raise StoreCorrupt(f"{self._path} is truncated: page {first + pages - 1} is needed, but there are {self._pages}")
         own, _, flags, _, _ = _HEADER.unpack(os.pread(self._fd, _HEADER.size, first * self._page_bytes))

@@ -979,7 +979,7 @@ spec:
         resources:
           requests:
             cpu: 250m
-            memory: 512Mi
+            memory: 1536Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -1031,7 +1031,7 @@ spec:
         resources:
           requests:
             cpu: 250m
-            memory: 512Mi
+            memory: 1536Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:

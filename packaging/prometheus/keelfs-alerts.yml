@@ -117,6 +117,16 @@ groups:
           summary: "The disk of node {{ $labels.node }} in cluster {{ $labels.cluster }} will be full within 4 days."
           runbook: docs/operations/runbook/disk-filling-up.md
 
+      # A state may be larger than memory, as long as the part in use fits.
+      - alert: KeelFSStateExceedsMemory
+        expr: |
+          sum by (cluster, node) (rate(keelfs_state_page_faults_total[5m])) > 100
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} lacks memory, and keeps reading its state from the disk."
+          runbook: docs/operations/runbook/state-exceeds-memory.md
+
       # ---- Volumes
 
       - alert: KeelFSVolumeQuarantined

@@ -52,6 +52,8 @@ class NodeDriver:
         self.events: deque[Callable[[], None]] = deque()
         #: Applied entries that the node has not heard of yet: index and digest.
         self.applied: deque[tuple[int, bytes]] = deque()
+        #: A handler sets this to hold the events back until it is done.
+        self.awaited: asyncio.Future[object] | None = None
         self._state = state
         self._calls = calls
         self._syncer = syncer
@@ -233,11 +235,14 @@ class NodeDriver:
         try:
             while events:
                 events.popleft()()
-                if time.monotonic() > until:
+                if self.awaited is not None or time.monotonic() > until:
                     break
         finally:
             self._handling = bool(events)
-            if events:
+            awaited, self.awaited = self.awaited, None
+            if awaited is not None:
+                awaited.add_done_callback(lambda _: self._handle_some())
+            elif events:
                 self._loop.call_soon(self._handle_some)
         self._calls.serve_reads(self._state.index_applied)
         if self.applied and self.node.commit_index > self.node.handed_index and not self._state.overloaded:

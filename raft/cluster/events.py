@@ -101,6 +101,8 @@ class EventHandler:
             log.exception("applying entry %d failed; the node stops", entry.index)
             self.fail(Stopped(f"applying entry {entry.index} failed: {error!r}"))
             return
+        if isinstance(result, asyncio.Future):
+            self._driver.awaited, result = result, UNFINISHED
         if result is UNFINISHED:
             # The same entry stays first, so later events keep their order while the loop serves others.
             self._events.appendleft(partial(self._apply, entry, token))

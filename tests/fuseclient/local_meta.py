@@ -92,6 +92,7 @@ class LocalMeta:
                 self.store.view,
                 state,
                 pressure,
+                SimpleNamespace(is_on=False),
                 time.monotonic,
                 _fail,
                 Policy(self.store),

@@ -127,6 +127,7 @@ BACKUP_FAILS, QUARANTINE = Set("keelfs_backup_failing", 1), Set("keelfs_volume_q
 QUOTA = Set("keelfs_quota_max_usage_ratio", 0.95)
 EXPIRY, SESSION_EXPIRY = "keelfs_certificate_expiry_timestamp_seconds", "keelfs_session_certificate_expiry_timestamp_seconds"
 MIRROR_LAG = Set("keelfs_mirror_lag_seconds", lambda minute: 60 * (minute - max(one for one in (10, 12, 50) if one <= minute)))
+FAULTS = "keelfs_state_page_faults_total"
 
 STORIES: Final = {
     "healthy": Story(),
@@ -167,6 +168,18 @@ STORIES: Final = {
         (Set("keelfs_raft_term", rising(2, 10, 30), 0),),
         (Fires("LeaderFlapping", 18, 42.5, summary="Cluster @ keeps changing its leader."),),
     ),
+    "short-of-memory": Story(
+        (Set(FAULTS, rising(600_000), node="n2", of="prefetch"), Set(FAULTS, rising(3000), node="n3", of="prefetch")),
+        (
+            Fires(
+                "StateExceedsMemory",
+                40.5,
+                labels=N2,
+                summary="Node n2 in cluster @ lacks memory, and keeps reading its state from the disk.",
+            ),
+        ),
+    ),
+    "cache-fills": Story((Set(FAULTS, rising(600_000, end=30), of="prefetch"),)),
     # Disks
     "disk-full": Story(
         (

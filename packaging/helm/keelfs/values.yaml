@@ -45,7 +45,7 @@ meta:
   keySecret: ""  # a Secret whose volume.key has the keys of all encrypted volumes with presigned URLs
   extraArgs: []  # more options of `keelfs server`
   resources:
-    requests: {cpu: 250m, memory: 512Mi}
+    requests: {cpu: 250m, memory: 1536Mi}  # this and the disk are for 10 million files: docs/operations/sizing.md
   priorityClassName: keelfs-meta  # the chart creates this one
 
 # Sidecars, for nodes without the CSI node plugin.

@@ -1,0 +1,254 @@
+"""`python -m bench.cold_state`: a state that is four times as large as its node's page cache. Needs root, for cgroups.
+
+One client looks up cached names, one at a time. Another process asks for random files meanwhile. Each load runs against a
+server with prefetching, and against one without. Exit code 1: with it, cold lookups or a scan have tripled the idle p99.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+import random
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from itertools import count, cycle
+from multiprocessing.sharedctypes import Synchronized
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench import filled_volume
+from bench.programs import BenchError
+from bench.recording import record
+from keelfs.admin.volume.formatting import create_volume
+from keelfs.admin_client import AdminClient
+from keelfs.client.volume_url import parse_address
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+
+FILES_EACH: Final = 1000
+SLOWDOWN_MAX: Final = 3
+#: The server's own memory, which the limit adds to the page cache.
+PROCESS_BYTES: Final = 96 << 20
+_CACHED_NAMES: Final = 200
+_CGROUPS: Final = Path("/sys/fs/cgroup")
+_SERVER: Final = "import runpy; {}; runpy.run_module('keelfs.metaserver', run_name='__main__')"
+_NO_PREFETCH: Final = "from keelfs.metaserver.store.prefetcher import Prefetcher; Prefetcher.start = lambda self: None"
+
+
+class Row(NamedTuple):
+    """`loop_faults`: page faults of the server's event loop. `cold_per_s`: requests of the other client, or keys of a scan."""
+
+    load: str
+    prefetches: bool
+    p50_ms: float
+    p99_ms: float
+    loop_faults: int
+    cpu_share: float  # of a core, for the server
+    cold_per_s: float
+
+
+@contextmanager
+def limited(memory_bytes: int, disk_of: Path, read_iops: int) -> Iterator[Callable[[], None]]:
+    """Cgroups of version 1 or 2. Yields a function with which a process enters them. `read_iops`: 0 for no limit."""
+    device = Path("/sys/dev/block/{}:{}".format(*[part(disk_of.stat().st_dev) for part in (os.major, os.minor)])).resolve()
+    disk = ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip() if read_iops else ""
+    name = f"keelfs-bench-{os.getpid()}"
+    if (_CGROUPS / "cgroup.controllers").exists():
+        (_CGROUPS / "cgroup.subtree_control").write_text("+memory +io")
+        limits = {f"{name}/memory.max": f"{memory_bytes}", f"{name}/io.max": f"{disk} riops={read_iops}"}
+    else:
+        limits = {f"memory/{name}/memory.limit_in_bytes": f"{memory_bytes}"}
+        limits[f"blkio/{name}/blkio.throttle.read_iops_device"] = f"{disk} {read_iops}"
+    files = {_CGROUPS / file: text for file, text in list(limits.items())[: 2 if read_iops else 1]}
+    groups = {file.parent for file in files}
+
+    def enter() -> None:
+        for group in groups:
+            (group / "cgroup.procs").write_text("0")
+
+    with ExitStack() as stack:
+        for group in groups:
+            group.mkdir()
+            stack.callback(group.rmdir)
+        for file, text in files.items():
+            file.write_text(text)
+        yield enter
+
+
+@contextmanager
+def server(data: Path, enter: Callable[[], None] | None = None, *, prefetches: bool = True) -> Iterator[tuple[int, str, str]]:
+    """Yields its process ID, and its addresses for clients and for administrators."""
+    read_fd, write_fd = os.pipe()
+    command = [sys.executable, "-c", _SERVER.format("pass" if prefetches else _NO_PREFETCH), "--data", str(data)]
+    command += ["--ready-fd", str(write_fd), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
+    with open(data.with_name("server.log"), "ab") as log, open(read_fd, encoding="ascii") as ready:
+        process = subprocess.Popen(command, pass_fds=(write_fd,), stderr=log, preexec_fn=enter)
+        os.close(write_fd)
+        words = ready.readline().split()
+    try:
+        if not words:
+            raise BenchError(f"the server did not start: {data.with_name('server.log').read_text()[-500:]}")
+        yield process.pid, words[1], words[2]
+    finally:
+        process.terminate()
+        process.wait()
+
+
+class Client:
+    """A session that blocks, and adds little to the server's latency."""
+
+    def __init__(self, address: str, directories: int) -> None:
+        node = parse_address(address)
+        self._socket = socket.create_connection((node.host, node.port))
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._deframer, self._seq = Deframer(SERVER_FRAME_BYTES_MAX), 0
+        attach = pb.ClientFrame(attach=pb.Attach(volume="big", protocol=1, client="bench", decodes=2))
+        self._socket.sendall(MAGIC + framed(attach.SerializeToString()))
+        while not (frames := self._receive()):
+            pass
+        [first] = self.ask([pb.Request(lookup=pb.Lookup(parent=frames[0].attached.root, name=b"d0000000"))])
+        self._directories = range(ino := int.from_bytes(first.attr[:8], "little"), ino + directories)
+
+    def _receive(self) -> list[pb.ServerFrame]:
+        if not (data := self._socket.recv(1 << 20)):
+            raise BenchError("the server has closed the connection")
+        return [pb.ServerFrame.FromString(one) for one in self._deframer.feed(data)]
+
+    def ask(self, requests: Sequence[pb.Request]) -> list[pb.Response]:
+        frame, answers = pb.ClientFrame(acked_seq=self._seq), list[pb.Response]()
+        for number, request in enumerate(requests, 1):
+            request.id = number
+            if request.WhichOneof("op") == "rename":
+                request.seq = self._seq = self._seq + 1
+            frame.requests.append(request.SerializeToString())
+        self._socket.sendall(framed(frame.SerializeToString()))
+        while len(answers) < len(requests):
+            answers += [answer for one in self._receive() for answer in one.responses]
+        return answers
+
+    def lookup(self) -> pb.Request:
+        name = b"f%07d" % random.randrange(FILES_EACH // 2)
+        return pb.Request(lookup=pb.Lookup(parent=random.choice(self._directories), name=name))
+
+    def listing(self) -> pb.Request:
+        return pb.Request(readdir=pb.ReadDir(ino=random.choice(self._directories), limit=64, attrs=True))
+
+    def rename(self) -> pb.Request:
+        ino, name = random.choice(self._directories), b"f%07d" % random.randrange(FILES_EACH // 2, FILES_EACH)
+        return pb.Request(rename=pb.Rename(parent=ino, name=name, parent2=ino, name2=name + b"x"))
+
+
+#: How the other client makes a request. A scan reads the file in a process of its own.
+LOADS: Final[dict[str, Callable[[Client], pb.Request] | None]] = {
+    "lookups": Client.lookup,
+    "listings": Client.listing,
+    "renames": Client.rename,
+    "a scan": None,
+}
+
+
+def _cold(load: str, address: str, directories: int, data: Path, enter: Callable[[], None], done: Synchronized[int]) -> None:
+    if (make := LOADS[load]) is not None:
+        client = Client(address, directories)
+        while True:
+            done.value += len(client.ask([make(client)]))
+    enter()
+    store = LmdbStore.open(data / "state", readonly=True)
+    while True:
+        for number, _ in zip(count(1), store.full_scan()):
+            if not number % 1000:
+                done.value += 1000
+
+
+def _used(pid: int) -> tuple[int, float]:
+    """The page faults of the main thread, and the CPU seconds of the process."""
+    main, whole = (
+        Path(one).read_text().rpartition(")")[2].split() for one in (f"/proc/{pid}/task/{pid}/stat", f"/proc/{pid}/stat")
+    )
+    return int(main[9]), (int(whole[11]) + int(whole[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def _latencies_ms(client: Client, cached: Sequence[pb.Request], seconds: float) -> tuple[float, float]:
+    taken, until_s = [], time.monotonic() + seconds
+    for request in cycle(cached):
+        began_s = time.monotonic()
+        if began_s > until_s:
+            break
+        if client.ask([request])[0].errno:
+            raise BenchError("a cached name was not found")
+        taken.append((time.monotonic() - began_s) * 1000)
+        time.sleep(0.001)
+    taken.sort()
+    return taken[len(taken) // 2], taken[len(taken) * 99 // 100]
+
+
+def _rows(data: Path, directories: int, enter: Callable[[], None], seconds: float, *, prefetches: bool) -> Iterator[Row]:
+    with open(data / "state/data.mdb", "rb") as file:  # the cgroup must pay for each page
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    with server(data, enter, prefetches=prefetches) as (pid, address, _):
+        client, forks = Client(address, directories), multiprocessing.get_context("fork")
+        cached = [client.lookup() for _ in range(_CACHED_NAMES)]
+        client.ask(cached)
+        for load in ("idle", *LOADS):
+            done, before = forks.Value("q", 0), _used(pid)
+            with ExitStack() as stack:
+                if load in LOADS:
+                    (other := forks.Process(target=_cold, args=(load, address, directories, data, enter, done))).start()
+                    stack.callback(other.join)
+                    stack.callback(other.kill)
+                p50_ms, p99_ms = _latencies_ms(client, cached, seconds)
+                cold_per_s = done.value / seconds
+            faults, cpu_s = _used(pid)
+            yield Row(load, prefetches, p50_ms, p99_ms, faults - before[0], (cpu_s - before[1]) / seconds, cold_per_s)
+
+
+def measure(home: Path, files: int, seconds: float, read_iops: int) -> tuple[list[Row], int]:
+    """The rows, and the bytes of the state. Raises BenchError."""
+    data, directories = home / "meta", files // FILES_EACH
+    with server(data) as (_, _, admin), closing(AdminClient(admin)) as client:
+        create_volume(client, "big", {"store": f"file://{home}/objects", "backup_interval_s": 0})
+    filled_volume.fill(data, "big", directories, FILES_EACH)
+    size = (data / "state/data.mdb").stat().st_size
+    with limited(PROCESS_BYTES + size // 4, home, read_iops) as enter:
+        return [row for on in (False, True) for row in _rows(data, directories, enter, seconds, prefetches=on)], size
+
+
+def table(rows: Sequence[Row]) -> str:
+    head = "| other load | prefetching | cached: p50 | p99 | page faults of the loop | CPU | other requests or keys a second |"
+    lines = [head, "|---" * 7 + "|"]
+    for load in ("idle", *LOADS):
+        for row in (one for one in rows if one.load == load):
+            figures = f"{row.p50_ms:.2f} ms | {row.p99_ms:.2f} ms | {row.loop_faults:,} | {row.cpu_share:.0%}"
+            lines.append(f"| {load} | {'on' if row.prefetches else 'off'} | {figures} | {row.cold_per_s:,.0f} |")
+    return "\n".join(lines)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.cold_state", description=__doc__)
+    parser.add_argument("--files", type=int, default=100_000_000, help="each takes 360 bytes of the disk")
+    parser.add_argument("--seconds", type=float, default=60, help="of each load")
+    parser.add_argument("--read-iops", type=int, default=1000, help="of the server's disk; 0: no limit")
+    parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="keelfs-cold-", dir=args.home) as home:
+        rows, size = measure(Path(home), args.files, args.seconds, args.read_iops)
+    disk = f"at most {args.read_iops:,} reads a second" if args.read_iops else "no limit on reads"
+    memory = f"{(PROCESS_BYTES + size // 4) >> 20:,} MiB of memory"
+    text = f"{args.files:,} files in {size >> 20:,} MiB, {memory}, {disk}, {args.seconds:g} s for each row.\n\n{table(rows)}"
+    print(text)
+    if args.record:
+        record("cold-state", text)
+    idle, *loaded = [row.p99_ms for row in rows if row.prefetches and row.load in ("idle", "lookups", "a scan")]
+    return int(max(loaded) > SLOWDOWN_MAX * idle)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

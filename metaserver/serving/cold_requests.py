@@ -1,0 +1,138 @@
+"""What a request will read of the state, so that its pages can be prefetched (store/prefetcher.py).
+
+A request that is missing here, or reads more than its row, still gets the right answer. But it may stop the event loop.
+Nothing has checked these requests yet, so each row bounds its own work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+from keelfs.core import footprint, keys, reads
+from keelfs.core.data import digests
+from keelfs.core.model import NAME_MAX
+from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.lease import records
+from keelfs.metaserver.serving.listing_pages import first_chunk
+from keelfs.metaserver.serving.queries import CHUNKS_MAX, page_limit
+from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.store.prefetcher import Prefetcher
+from keelfs.metaserver.store.residency import KNOWN_S
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+
+_LEVELS_MAX: Final = 32
+_LISTED_MAX: Final = 4096
+
+
+def _above(txn: ReadTxn, directory: int) -> None:
+    list(islice(quotas.above(txn, directory), _LEVELS_MAX))
+
+
+def _lookup(txn: ReadTxn, _: Stream, m: pb.Lookup) -> None:
+    footprint.find(txn, m.parent)
+    reads.lookup(txn, m.parent, m.name)
+
+
+def _readdir(txn: ReadTxn, stream: Stream, m: pb.ReadDir) -> None:
+    for entry in reads.readdir(txn, m.ino, m.after, page_limit(stream, m), m.attrs).entries:
+        if m.first_chunks and entry.inode is not None and entry.inode.is_reg:
+            first_chunk(txn, entry.inode)
+
+
+def _open(txn: ReadTxn, _: Stream, m: pb.Open) -> None:
+    inode = reads.getattr(txn, m.ino)
+    if m.want_slices and inode.is_reg:
+        reads.read_slices(txn, m.ino, 0, 1)
+    _above(txn, inode.parent)
+
+
+def _acquire_lease(txn: ReadTxn, _: Stream, m: pb.AcquireLease) -> None:
+    entries_max = min(m.entries_max, footprint.WHOLE_ENTRIES_MAX)
+    if m.HasField("name"):
+        records.load(txn, m.ino, m.name, entries_max, lambda _: True)
+    elif not m.owners:
+        records.collect(txn, reads.getattr(txn, m.ino), entries_max, lambda _: True)
+    if m.HasField("list_after"):
+        records.names_after(txn, m.ino, m.list_after)
+
+
+def _change(kind: str, txn: ReadTxn, _: Stream, m: Any) -> None:
+    """The usual reads of a change. The applier prefetches any others, but then later changes and reads wait too."""
+    for parent, name in footprint.names(kind, m):
+        txn.get(keys.dentry(parent, name[:NAME_MAX]))
+    for inode in footprint.find_all(txn, footprint.reach(txn, kind, m)[0]):
+        if inode.is_reg and inode.allocated:
+            next(txn.scan(keys.chunks(inode.ino)), None)
+        _above(txn, inode.ino if inode.is_dir else inode.parent)
+
+
+_Row = Callable[[ReadTxn, Stream, Any], object]
+
+#: Other requests of the stream may overtake these.
+READS: Final[dict[str, _Row]] = {
+    "lookup": _lookup,
+    "readdir": _readdir,
+    "open": _open,
+    **dict.fromkeys(("getattr", "access", "statfs"), lambda txn, _, m: reads.getattr(txn, m.ino)),
+    "readlink": lambda txn, _, m: reads.readlink(txn, m.ino),
+    "read_slices": lambda txn, _, m: reads.read_slices(txn, m.ino, m.first_chunk, min(m.chunks, CHUNKS_MAX)),
+    "read_digests": lambda txn, _, m: digests.around(txn, reads.getattr(txn, m.ino).ino, m.chunk, m.slice),
+    "getxattr": lambda txn, _, m: reads.getxattr(txn, m.ino, m.name),
+    "listxattr": lambda txn, _, m: reads.listxattr(txn, m.ino),
+    "resolve": lambda txn, _, m: reads.resolve(txn, getattr(m, "from"), m.path[: wire.PATH_BYTES_MAX]),
+}
+_ROWS: Final[dict[str, _Row]] = {
+    **{kind: partial(_change, kind) for kind in footprint.FIELDS},
+    "acquire_lease": _acquire_lease,
+    **READS,
+}
+
+
+def _read(stream: Stream, request: pb.Request, txn: ReadTxn) -> None:
+    kind = request.WhichOneof("op") or ""
+    _ROWS[kind](WithSnapshots(txn), stream, getattr(request, kind))
+
+
+class ColdRequests:
+    """`txn`: the store, as the queries read it."""
+
+    def __init__(self, prefetcher: Prefetcher, txn: WithSnapshots) -> None:
+        self.prefetcher: Final = prefetcher
+        self._txn = txn
+        self._listed: dict[int, float] = {}  # hashes of listings that were in memory, and until when that counts
+
+    def would_block(self, stream: Stream, request: pb.Request, kind: str) -> bool:
+        if (row := _ROWS.get(kind)) is None:
+            return False
+
+        def read() -> None:
+            # Whether a request waits must tell nothing about names outside its grant.
+            if stream.guard is None or stream.guard.allows(request, kind):
+                row(self._txn, stream, getattr(request, kind))
+
+        if kind != "readdir":
+            return self.prefetcher.would_block(read)
+        # Thousands of mounts share one encoded page (listing_pages.py), so they must share this work too.
+        listing, now_s = hash(request.readdir.SerializeToString()), time.monotonic()
+        if now_s < self._listed.get(listing, 0):
+            return False
+        if self.prefetcher.would_block(read):
+            return True
+        if len(self._listed) >= _LISTED_MAX:
+            self._listed.clear()
+        self._listed[listing] = now_s + KNOWN_S
+        return False
+
+    def prefetch(self, stream: Stream, requests: Sequence[pb.Request]) -> asyncio.Future[None]:
+        """`would_block` must have held for one of them."""
+        return self.prefetcher.prefetch(
+            stream, [partial(_read, stream, one) for one in requests if one.WhichOneof("op") in _ROWS]
+        )

@@ -1,0 +1,180 @@
+"""Keeps page faults of the state off the event loop, where each would stop every client (docs/internals/prefetching.md).
+
+    is_on      whether a read has waited for the disk lately. If not, callers do nothing, so a state that fits costs nothing
+    attempt    runs work on the loop, and abandons it at the first page that is not in memory
+    prefetch   repeats its reads in threads. py-lmdb releases the interpreter lock in each call, so their faults overlap
+
+The caller then does its work on the loop as always, without a second attempt. What a thread has read is dropped. So a prefetch
+decides when something is read, and never what.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import resource
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Final, TypeVar
+
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.store.errors import StoreClosed, StoreError, WouldBlock
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.overlay import ABSENT
+from keelfs.metaserver.store.pacing import RUN_KEYS, rest
+from keelfs.metaserver.store.pairs import Pair
+from keelfs.metaserver.store.view import View
+
+_T = TypeVar("_T")
+#: Reads the state, and does nothing else.
+Read = Callable[[ReadTxn], object]
+
+#: The owner whose reads go first, because every change waits for them.
+LOG: Final = "log"
+THREADS: Final = 16
+#: For so long after a page fault, `is_on` holds.
+ON_S: Final = 60.0
+_SAMPLE_S: Final = 0.001
+#: Of one Read in a thread. It does not see the state of one index, so the rules that end its loops may not hold.
+_KEYS_MAX: Final = 1 << 17
+
+
+def _faults() -> int:
+    """How often this thread has waited for a page."""
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+
+
+@dataclass(slots=True)
+class _Batch:
+    left: int
+    done: asyncio.Future[None]
+
+
+class _Rough:
+    """A ReadTxn for a thread: the disk, and for `get` the layers above it, which the loop goes on changing."""
+
+    def __init__(self, store: LayeredStore) -> None:
+        self.disk: Final = View(store.disk_reader(), {}, 0, b"")
+        self._layers = store.layers
+        self._keys = 0
+
+    def get(self, key: bytes, /) -> bytes | None:
+        self._count()
+        for layer in self._layers:
+            if (value := layer.get(key, ABSENT)) is not ABSENT:
+                return value
+        return self.disk.get(key)
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[Pair]:
+        self._count()
+        for pair in self.disk.scan(prefix, after):
+            self._count()
+            yield pair
+
+    def _count(self) -> None:
+        self._keys += 1
+        if self._keys > _KEYS_MAX:
+            raise StoreClosed("a prefetch has read too much")
+        if not self._keys % RUN_KEYS:
+            rest()
+
+
+def _run(read: Read, txn: ReadTxn) -> int:
+    """In a thread. Returns its page faults."""
+    before = _faults()
+    with contextlib.suppress(Exception):  # if it has a real cause, the loop meets it too
+        read(txn)
+    return _faults() - before
+
+
+class Prefetcher:
+    """For the event loop's thread. It is off until `start`."""
+
+    def __init__(self, store: LayeredStore) -> None:
+        self._store = store
+        self._loop_faults = self._thread_faults = 0  # the former as of the last sample
+        self._sample_s = math.inf
+        self._off_s = -math.inf
+        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="prefetch")
+        self._running: set[_Rough] = set()
+        self._waiting: OrderedDict[Hashable, deque[tuple[Read, _Batch]]] = OrderedDict()  # by owner, the next one first
+
+    def start(self) -> None:
+        self._loop_faults, self._sample_s = _faults(), -math.inf
+
+    def close(self) -> None:
+        """Call this before closing the store. Prefetches that have not ended may never end."""
+        self._sample_s, self._off_s = math.inf, -math.inf
+        self._waiting.clear()
+        for txn in self._running:
+            txn.disk.close()
+        self._threads.shutdown()
+
+    @property
+    def is_on(self) -> bool:
+        if (now_s := monotonic()) > self._sample_s:
+            self._sample_s = now_s + _SAMPLE_S
+            if (faults := _faults()) > self._loop_faults:
+                self._loop_faults, self._off_s = faults, now_s + ON_S
+        return now_s < self._off_s
+
+    def faults(self) -> dict[str, int]:
+        """Page faults so far, by the thread that has waited. Those of the loop include the program's own pages."""
+        return {"loop": _faults(), "prefetch": self._thread_faults}
+
+    def attempt(self, work: Callable[[], _T]) -> _T:
+        """Run `work`. Raises WouldBlock from the first of its reads of the store that may need the disk."""
+        return self._store.without_blocking(work)
+
+    def would_block(self, read: Callable[[], object]) -> bool:
+        """Attempt a read of the store, and drop its result or its error."""
+        with contextlib.suppress(Exception):  # its input is not checked yet
+            try:
+                self.attempt(read)
+            except WouldBlock:
+                return True
+        return False
+
+    def prefetch(self, owner: Hashable, reads: Sequence[Read]) -> asyncio.Future[None]:
+        """Run at least one read in threads. The future never fails. Owners take turns; each must bound what it has waiting."""
+        batch = _Batch(len(reads), asyncio.get_running_loop().create_future())
+        self._waiting.setdefault(owner, deque()).extend([(read, batch) for read in reads])
+        self._dispatch()
+        return batch.done
+
+    def _dispatch(self) -> None:
+        waiting = self._waiting
+        while waiting and len(self._running) < THREADS:
+            owner = LOG if LOG in waiting else next(iter(waiting))
+            read, batch = waiting[owner].popleft()
+            waiting.move_to_end(owner)
+            if not waiting[owner]:
+                del waiting[owner]
+            try:
+                txn = _Rough(self._store)
+                running = asyncio.get_running_loop().run_in_executor(self._threads, _run, read, txn)
+            except StoreError:  # LMDB has no room for another reader
+                _count_down(batch)
+            else:
+                self._running.add(txn)
+                running.add_done_callback(partial(self._finished, txn, batch))
+
+    def _finished(self, txn: _Rough, batch: _Batch, running: asyncio.Future[int]) -> None:
+        self._running.remove(txn)
+        txn.disk.close()
+        if (faults := running.result()) and self._sample_s < math.inf:
+            self._thread_faults += faults
+            self._off_s = monotonic() + ON_S
+        _count_down(batch)
+        self._dispatch()
+
+
+def _count_down(batch: _Batch) -> None:
+    batch.left -= 1
+    if not batch.left and not batch.done.done():
+        batch.done.set_result(None)

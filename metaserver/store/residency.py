@@ -1,0 +1,128 @@
+"""Reads of LMDB that never wait for the disk.
+
+LMDB cannot tell whether a read will cause a page fault. So this follows the key down the tree first (page_walk.py), and asks
+the kernel about each page (`mincore`). The answer is only a hint: if it is wrong, a read is slow, but its result is the same.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import mmap
+import time
+from bisect import bisect_right
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.store.errors import StoreCorrupt, WouldBlock
+from keelfs.metaserver.store.page_walk import PageFile, Span
+from keelfs.metaserver.store.pairs import Pair
+
+#: A page that was in memory counts as such for this long. Finding a page takes some 25 µs, and finding it again 1 µs.
+KNOWN_S: Final = 1.0
+_KNOWN_MAX: Final = 4096
+#: One attempt looks for so many pages at most, which bounds its time.
+WALKS_MAX: Final = 256
+
+_UNKNOWN: Final = Span(b"", None, b"", {})
+
+_libc: Final = ctypes.PyDLL(None, use_errno=True)  # these calls do not block, so they keep the interpreter lock
+_libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
+_libc.mmap.restype = ctypes.c_void_p
+_libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
+_libc.mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
+
+
+class _Pages:
+    """The file as of its last commit, and the pages that were found in memory. Raises OSError, StoreCorrupt."""
+
+    def __init__(self, path: Path) -> None:
+        self.ends_s: Final = time.monotonic() + KNOWN_S
+        self.file: Final = PageFile(path)
+        self.lows: Final[list[bytes]] = []  # of `spans`, ascending
+        self.spans: Final[list[Span]] = []
+        self._address: int = _libc.mmap(None, self.file.size, 0, mmap.MAP_SHARED, self.file.fileno(), 0)  # never touched
+        if self._address == ctypes.c_void_p(-1).value:
+            self.file.close()
+            raise OSError(ctypes.get_errno(), f"cannot map {path}")
+
+    def require(self, first: int, count: int = 1) -> None:
+        """Raise WouldBlock unless these pages of LMDB are in memory."""
+        start, size = first * self.file.page_bytes, count * self.file.page_bytes
+        if start + size > self.file.size:
+            return  # damage, which the read itself meets
+        skew = start % mmap.PAGESIZE
+        found = ctypes.create_string_buffer(-(-(skew + size) // mmap.PAGESIZE))
+        if not _libc.mincore(self._address + start - skew, skew + size, found) and not all(one & 1 for one in found.raw):
+            raise WouldBlock
+
+    def close(self) -> None:
+        _libc.munmap(self._address, self.file.size)
+        self.file.close()
+
+
+class ResidentReads:
+    """A ReadTxn over `disk`, whose file is `path`. It raises WouldBlock, also during a scan. Call `begin` before each use, and
+    `forget` when `disk` has moved on, or is closed."""
+
+    def __init__(self, disk: ReadTxn, path: Path) -> None:
+        self._disk = disk
+        self._path = path
+        self._pages: _Pages | None = None
+        self._walks = 0
+
+    def begin(self) -> None:
+        self._walks = 0
+        if self._pages is not None and (time.monotonic() > self._pages.ends_s or len(self._pages.lows) > _KNOWN_MAX):
+            self.forget()
+        if self._pages is None:
+            with contextlib.suppress(OSError, StoreCorrupt):  # then reads block, as they do without this class
+                self._pages = _Pages(self._path)
+
+    def forget(self) -> None:
+        pages, self._pages = self._pages, None
+        if pages is not None:
+            pages.close()
+
+    def get(self, key: bytes, /) -> bytes | None:
+        if (large := self._span(key).large.get(key)) is not None and self._pages is not None:
+            self._pages.require(*large)
+        return self._disk.get(key)
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[Pair]:
+        span = self._scanned(start := max(prefix, after), prefix)
+        if span.high is not None and start >= span.last:
+            span = self._scanned(span.high, prefix)
+        return self._walk(self._disk.scan(prefix, after), span, prefix)
+
+    def _walk(self, pairs: Iterator[Pair], span: Span, prefix: bytes) -> Iterator[Pair]:
+        for pair in pairs:
+            yield pair
+            if span.high is not None and pair[0] >= span.last:  # the cursor is about to enter the next page
+                span = self._scanned(span.high, prefix)
+
+    def _scanned(self, start: bytes, prefix: bytes) -> Span:
+        span = self._span(start)
+        for key, large in span.large.items():
+            if key >= start and key.startswith(prefix) and self._pages is not None:
+                self._pages.require(*large)
+        return span
+
+    def _span(self, key: bytes) -> Span:
+        if (pages := self._pages) is None:
+            return _UNKNOWN
+        at = bisect_right(pages.lows, key)
+        if at and ((span := pages.spans[at - 1]).high is None or key < span.high):
+            return span
+        self._walks += 1
+        if self._walks > WALKS_MAX:
+            raise WouldBlock
+        try:
+            span = pages.file.span_around(key, pages.require)
+        except (OSError, StoreCorrupt):
+            return _UNKNOWN
+        pages.lows.insert(at, span.low)
+        pages.spans.insert(at, span)
+        return span
