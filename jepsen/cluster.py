@@ -57,11 +57,13 @@ _LOOK_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """The names of the hosts of a lab. `consistency`: of each client's mount; "" for one that is not at the mirror."""
+    """The names of the hosts of a lab. `consistency`: of each client's mount; "" for one that is not at the mirror.
+    `preferred`: the node that each client's mount prefers; "" for the default."""
 
     nodes: tuple[str, ...]
     clients: tuple[str, ...]
     consistency: tuple[str, ...]
+    preferred: tuple[str, ...]
     spare: str = ""
     mirror: str = ""
     subdir: str = ""  # each mount has a name of its own, with a grant for only this directory
@@ -110,7 +112,8 @@ class Cluster:
         self.mirror = Mirror(home, lab, self.plan, self._place(hosts.mirror), self._module) if hosts.mirror else None
         self.group = Group(home, lab, self.plan, encrypted=equipment.key) if hosts.caches else None
         self.mounts = {
-            name: self._mount(name, consistency) for name, consistency in zip(hosts.clients, hosts.consistency, strict=True)
+            name: self._mount(name, consistency, node)
+            for name, consistency, node in zip(hosts.clients, hosts.consistency, hosts.preferred, strict=True)
         }
         self._clients: dict[str, AdminClient] = {}
 
@@ -152,7 +155,7 @@ class Cluster:
         ]
         return Program(words, self.home / f"{name}.log", prefix=self.lab.prefix(name), module=module)
 
-    def _mount(self, client: str, consistency: str) -> Program:
+    def _mount(self, client: str, consistency: str, node: str) -> Program:
         """`consistency`: of a mount at the mirror; "" for one at the cluster itself."""
         url = self.plan.url
         options: list[object] = ["--cache-dir", self.home / f"{client}.cache", "--cache-size", "256MiB"]
@@ -160,6 +163,8 @@ class Cluster:
             assert self.mirror is not None
             url = self.mirror.url
             options += ["--consistency", consistency]
+        if node:
+            options += ["--prefer-node", self._places[node].listen]
         if self.group is not None:
             options += self.group.mount_options
         if self._subdir:
@@ -232,6 +237,14 @@ class Cluster:
     def await_leader(self) -> str:
         """By asking until somebody leads. Raises ClusterError."""
         return wait_for(self.leader, "a leader")
+
+    def proxied(self) -> dict[str, str]:
+        """The proxy of each mount that is at one, as the leader says; empty if no leader answers."""
+        if leader := self.leader():
+            with contextlib.suppress(ClientError), self.connect(self._places[leader].admin) as admin:
+                at = [one for one in admin.status().sessions if one.proxy]
+                return {name: one.proxy for one in at for name in self.mounts if f"{self.mountpoint(name)} " in one.client}
+        return {}
 
     def mend(self) -> None:
         """Everything works again, whatever was broken. Raises HarnessError, ClientError."""

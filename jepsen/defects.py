@@ -182,6 +182,26 @@ def answers_behind() -> None:
     patch(ForwardedSession, __init__=init)
 
 
+def answers_from_old_state() -> None:
+    """A proxy acts on the leader's frames at once, and answers from a state that has not reached the leader's."""
+    from keelfs.metaserver.proxy.uplink import Uplink
+
+    original = Uplink.frame
+
+    def frame(uplink: Any, received: Any) -> None:
+        received.index = 0
+        original(uplink, received)
+
+    patch(Uplink, frame=frame)
+
+
+def reads_without_lease() -> None:
+    """A proxy answers reads from its own state without a shared lease."""
+    from keelfs.metaserver.proxy.shared_leases import SharedLeases
+
+    patch(SharedLeases, defers=lambda *_, **__: False)
+
+
 def saves_no_data() -> None:
     """A snapshot keeps the old names and attributes of files, but not their old data."""
     from keelfs.core import keys
@@ -355,6 +375,8 @@ _ALL: Final = (
     Defect("drops-writes", SERVER, "register", "none", drops_writes),
     Defect("skips-changes", SERVER, "changes", "none", skips_changes),
     Defect("answers-behind", SERVER, "mirrors", "none", answers_behind),
+    Defect("answers-from-old-state", SERVER, "coherence", "none", answers_from_old_state),
+    Defect("reads-without-lease", SERVER, "coherence", "none", reads_without_lease),
     Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
     Defect("overlooks-leases", SERVER, "snapshots", "none", overlooks_leases),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),

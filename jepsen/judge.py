@@ -7,6 +7,8 @@ ends when everything is healed.
 from __future__ import annotations
 
 import time
+from bisect import bisect_left
+from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,8 +46,23 @@ def judge(history: History) -> Judgement:
         why = "nothing succeeded, so nothing was tried"
     elif NEMESES[history.about["nemesis"]].faults and all(fault.kind == FAIL for fault in history.faults):
         why = "no fault took effect, so nothing was tried"
+    elif "proxied" in history.about and not through_proxies(history):
+        why = "no proxy was seen to serve a mount, so proxies were not tried"
     verdict = VIOLATION if violations else UNDECIDED if why else PASS
     return Judgement(verdict, tuple(violations), why, time.process_time() - began)
+
+
+def through_proxies(history: History) -> dict[str, int]:
+    """For each proxy, the successful operations of its mounts between two consecutive moments at which they were seen there."""
+    seen = {(at_s, client): node for at_s, client, node in history.about.get("proxied", ())}
+    moments = sorted({at_s for at_s, _ in seen})
+    counts = Counter[str]()
+    for operation in history.operations:
+        if operation.kind == OK and 0 < (after := bisect_left(moments, operation.called)) < len(moments):
+            node = seen.get((moments[after - 1], operation.client))
+            if node and node == seen.get((moments[after], operation.client)):
+                counts[node] += 1
+    return dict(sorted(counts.items()))
 
 
 def _errors(history: History) -> list[Violation]:

@@ -23,7 +23,7 @@ from jepsen import record
 from jepsen.defects import DEFECTS
 from jepsen.nemeses import NEMESES
 from jepsen.run import suits
-from jepsen.workloads import MOUNTS, WORKLOADS
+from jepsen.workloads import WORKLOADS
 
 _SEEDS: Final = 10**6
 ATTEMPTS: Final = 3  # in which a planted defect must be found
@@ -92,8 +92,6 @@ class Runs:
         """The exit code of a run, whose output comes whole."""
         seed = next(self._seeds)
         words = ["run", workload, nemesis, "--seed", seed, "--seconds", self._seconds, *more]
-        if (mounts := MOUNTS.get(workload)) is not None:
-            words += ["--clients", mounts[seed % len(mounts)]]
         # A mount namespace that is made elsewhere meanwhile would keep a copy of the run's disks, which then stay broken.
         command = ["unshare", "--mount", sys.executable, "-m", "jepsen", *map(str, words), "--results", str(self._results)]
         done = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import itertools
 import os
 import platform
 import random
@@ -31,12 +32,13 @@ from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, Kind, read_events, 
 from jepsen.janitor import Janitor, clean
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
-from jepsen.workloads import CONSISTENCY, WITH_ABSENCES, WITH_DATA, WITH_GROUP, WITH_TRASH
+from jepsen.workloads import CONSISTENCY, MOUNTS, WITH_ABSENCES, WITH_DATA, WITH_GROUP, WITH_TRASH
 from keelfs import __version__
 from keelfs.base.errors import ClientError
 from keelfs.protos.lease_times import CLOCK_RATE_MAX
 
 HISTORY: Final = "history.jsonl"
+ALL_NODES: Final = "all"
 _FOLDER: Final = "jepsen"
 _QUIET_S: Final = (1.0, 3.0)  # between two faults
 _CALM_S: Final = 2.0  # before the first fault: what is normal
@@ -53,7 +55,8 @@ class Plan:
     seed: int = 0
     seconds: float = 30.0
     nodes: int = 3
-    clients: int = 2
+    clients: int = 0  # 0: the workload and the seed decide
+    mounts_at: str = ALL_NODES  # or "leader"
     processes: int = 3  # on each client
     pause_ms: float = 5.0  # of a process between two operations, on average
     defect: str = ""  # of all nodes, or of all mounts: defects.py
@@ -99,11 +102,17 @@ def suits(workload: str, nemesis: str) -> bool:
 
 def hosts(plan: Plan) -> Hosts:
     """Whom the lab has to have."""
-    consistency = CONSISTENCY.get(plan.workload, ("",) * plan.clients)
+    usual = MOUNTS.get(plan.workload, (2,))
+    consistency = CONSISTENCY.get(plan.workload, ("",) * (plan.clients or usual[plan.seed % len(usual)]))
+    nodes = tuple(f"n{number}" for number in range(1, plan.nodes + 1))
+    # The first node leads at the start, so the first mount prefers another one.
+    turns = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
+    spreads = plan.mounts_at == ALL_NODES and plan.nodes > 1
     return Hosts(
-        nodes=tuple(f"n{number}" for number in range(1, plan.nodes + 1)),
+        nodes=nodes,
         clients=tuple(f"client{number}" for number in range(len(consistency))),
         consistency=consistency,
+        preferred=tuple(next(turns) if spreads and not at_mirror else "" for at_mirror in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
         subdir="" if plan.workload in WITH_TRASH else plan.subdir,
@@ -119,6 +128,11 @@ class Course:
     began: float = field(default_factory=time.monotonic)
     events: list[Event] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+    proxied: list[tuple[float, int, str]] = field(default_factory=list)  # when which mount was seen at which proxy
+
+    def note_proxies(self, cluster: Cluster) -> None:
+        at_s, found = round(time.monotonic() - self.began, 3), cluster.proxied()
+        self.proxied += [(at_s, number, found[name]) for number, name in enumerate(cluster.mounts) if name in found]
 
     def note(self, kind: Any, op: str, value: Any) -> None:
         self.events.append(Event(NEMESIS, 0, kind, op, "", value, time.monotonic() - self.began))
@@ -190,7 +204,9 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
     """Faults, each mended before the next one, until time is up."""
     nemesis, rng = NEMESES[plan.nemesis], random.Random(plan.seed)
     until = time.monotonic() + plan.seconds
+    course.note_proxies(cluster)
     time.sleep(min(_CALM_S, plan.seconds))
+    course.note_proxies(cluster)
     while nemesis.faults and time.monotonic() + nemesis.lasts_s[0] + _AFTER_S < until:
         chosen = rng.sample(nemesis.faults, min(rng.randint(1, nemesis.at_once), len(nemesis.faults)))
         names = " + ".join(fault.__name__.replace("_", " ") for fault in chosen)
@@ -209,7 +225,9 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
         tell(f"  {names}: {done}, {lasts:.1f} s")
         cluster.await_leader()  # or the next fault comes before anybody has noticed the end of this one
         time.sleep(rng.uniform(*_QUIET_S))
+        course.note_proxies(cluster)
     time.sleep(max(0.0, until - time.monotonic()))
+    course.note_proxies(cluster)
 
 
 class _Stages:
@@ -297,6 +315,7 @@ def _keep(plan: Plan, home: Path, folder: Path, course: Course) -> None:
         **asdict(plan),
         "command": plan.command(),
         "problems": course.problems,
+        **({"proxied": course.proxied} if any(hosts(plan).preferred) else {}),
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "versions": {
             "keelfs": __version__,

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from jepsen.history import FAIL, OK, History, Operation
-from jepsen.judge import Judgement
+from jepsen.judge import Judgement, through_proxies
 
 _AFTER_S: Final = 3.0  # of a mended fault: so long its effects are looked at
 
@@ -73,6 +73,7 @@ def summarize(history: History, judgement: Judgement) -> dict[str, Any]:
     kinds = Counter(operation.kind for operation in history.operations)
     return {
         "verdict": judgement.verdict,
+        "through_proxies": through_proxies(history),
         "why": judgement.why,
         "violations": [
             {"law": one.law, "what": one.what, "evidence": list(map(str, one.evidence))} for one in judgement.violations

@@ -54,7 +54,7 @@ WITH_ABSENCES: Final = ("closed-files",)
 WITH_GROUP: Final = ("models",)
 #: Those whose volume has a trash. They mount all of it.
 WITH_TRASH: Final = ("times",)
-#: How many mounts a workload has, in turn, in runs of a matrix.
-MOUNTS: Final = {"coherence": (2, 3)}
+#: How many mounts a workload has, by the seed, if not two. With four, two share a node.
+MOUNTS: Final = {"coherence": (3, 4)}
 #: How each mount of a workload reads at the mirror, "" for one at the cluster itself, where not all are that.
 CONSISTENCY: Final = {"mirrors": mirrors.CONSISTENCY}

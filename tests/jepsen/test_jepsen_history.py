@@ -154,3 +154,17 @@ def test_gaps() -> None:
 def test_the_command_repeats_the_plan() -> None:
     assert Plan("names", "freeze", seed=3).command() == "python -m jepsen run names freeze --seed 3"
     assert Plan("names", seconds=5, defect="x").command() == "python -m jepsen run names none --seed 0 --seconds 5 --defect x"
+
+
+@pytest.mark.parametrize(
+    ("proxied", "code"),
+    [
+        ([(0.5, 0, "n2"), (2.5, 0, "n2")], 0),
+        ([], 3),
+        ([(0.5, 1, "n2"), (2.5, 1, "n2")], 3),  # that mount did nothing
+        ([(0.5, 0, "n2"), (2.5, 1, "n2")], 3),  # it has left
+    ],
+)
+def test_a_run_with_mounts_on_all_nodes_needs_a_proxy_that_served(tmp_path: Path, proxied: list[object], code: int) -> None:
+    history.write(tmp_path / "h", {**ABOUT, "proxied": proxied}, made(5, 6, 7, 8))
+    assert main(["check", str(tmp_path / "h")]) == code
