@@ -1,0 +1,167 @@
+"""Production servers and clients on simulated hosts, and all that is replaced in them for that."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import sys
+import uuid
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+from keelfs.api import async_file, client, lent, runner
+from keelfs.api.async_volume import AsyncVolume
+from keelfs.base.workers import Workers
+from keelfs.core.cluster import formats
+from keelfs.metaserver import server
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.port.ports import Ready
+from keelfs.metaserver.replica.replication import Replication
+from keelfs.objects import ownership
+from keelfs.objects.stores import open_store
+from keelfs.protos import admin_pb2
+from keelfs.raft import membership
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
+from keelfs.raft.log import identity, wal
+from keelfs.raft.log.raft_log import RaftLogOptions
+from keelfs.raft.log.sync_policy import FixedPolicy
+from keelfs.raft.offline.founding import found_cluster, join_cluster
+from tests.raft.faulty_disk import FaultyDisk, InlineHousekeeper
+from tests.sim.coherence.hosts import Host, Network, stable_hash
+from tests.sim.world import Violation, World
+
+_CLIENT, _ADMIN, _PEER = 7420, 7421, 7422
+_WAL = wal.WalOptions(segment_bytes=1 << 20, first_segment_bytes=1 << 16)
+
+
+class _Ports:
+    """The client port without its sockets. There is no admin port."""
+
+    def __init__(self, config, leadership, *rest) -> None:
+        self._config = config
+        self._listener = FramedListener(leadership.current, rest[-1], proxying=leadership)
+
+    async def start(self) -> Ready:
+        asyncio.get_running_loop().ports[_CLIENT] = self._listener._admit
+        return Ready(self._config.listen, self._config.admin)
+
+
+def replace_surroundings(world: World) -> None:
+    """Of this whole process, for good: threads, ports, chance, and the order of sets."""
+
+    def in_thread(_, call, *arguments):
+        return asyncio.get_running_loop().run_in_executor(None, call, *arguments)
+
+    Workers.run = Workers.send = in_thread
+    wal.HousekeepingThread = InlineHousekeeper
+    server.Ports = _Ports
+    on_host = SimpleNamespace(
+        is_current=True,
+        owned=set(),
+        copiers=Workers("copy", 1),
+        run=lambda work: work(),
+        start=lambda work: asyncio.ensure_future(work()),
+        run_delaying_forks=asyncio.ensure_future,
+    )
+    runner.runner = client.runner = async_file.runner = lent.runner = lambda: on_host
+
+    rng, seed = world.rng("system"), random.Random.seed
+    os.urandom = random._urandom = rng.randbytes
+    os.getpid = lambda: 1  # clients send it
+    random.Random.seed = lambda self, given=None: seed(self, rng.random() if given is None else given)
+    random.seed(world.seed)
+    for name, module in list(sys.modules.items()):
+        for kind in vars(module).values() if name.startswith("keelfs.") else ():
+            if isinstance(kind, type) and kind.__module__ == name and kind.__hash__ is object.__hash__:
+                kind.__hash__ = stable_hash
+
+
+class Node:
+    """A machine. Its log is on a simulated disk, and its state in LMDB."""
+
+    def __init__(self, network: Network, home: Path, name: str) -> None:
+        self.name, self.directory, self.disk = name, str(home / name), FaultyDisk()
+        self._network = network
+        self.host = Host(network, name)
+        self.server: server.Server | None = None
+        self.raft: ClusterReplicator
+
+    @property
+    def member(self) -> membership.Member:
+        disk_id = identity.load_or_create(self.disk, self.directory).node_id
+        return membership.Member(self.name, disk_id, *(f"{self.name}:{port}" for port in (_PEER, _CLIENT, _ADMIN)), voter=False)
+
+    @property
+    def leads(self) -> bool:
+        return self.server is not None and self.server.leader_state is not None
+
+    def start(self) -> None:
+        self.host = Host(self._network, self.name)
+        self.host.create_task(self._serve()).add_done_callback(asyncio.Task.result)
+
+    def kill(self, power_loss: random.Random | None = None) -> None:
+        self.host.kill()
+        self.disk = self.disk.rebooted(power_loss) if power_loss else self.disk.killed()
+        if self.server is not None:
+            self.server.store.close()
+        self.server = None
+
+    async def _serve(self) -> None:
+        me = self.member
+        config = ServerConfig(
+            Path(self.directory), me.client, me.admin, True, me.name, me.peer, statistics=False, changelog_bytes=0
+        )
+        self.server = server.Server(config, make_replication=self._replication)
+        await self.server.start()
+        await self.server.wait()
+
+    def _replication(self, config: ServerConfig, state) -> Replication:
+        options = ClusterOptions(
+            self.name, config.peer_listen, None, raft_log=RaftLogOptions(_WAL), state_format=formats.NEWEST
+        )
+        self.raft = ClusterReplicator(self.directory, state, options, disk=self.disk, policy=FixedPolicy(inline=True))
+        return Replication(self.raft, self.raft)
+
+
+class Cluster:
+    """Nodes with a volume, and mounts that prefer them in turn. A mount is the Python API with exclusive leases."""
+
+    def __init__(self, world: World, home: Path, nodes: int, mounts: int) -> None:
+        self.world, self.network = world, Network(world)
+        self.nodes = [Node(self.network, home, f"n{number}") for number in range(1, nodes + 1)]
+        first, *others = self.nodes
+        first.disk.make_directory(first.directory)
+        found_cluster(first.disk, first.directory, first.member, options=_WAL)
+        for node in others:
+            join_cluster(node.disk, node.directory, identity.load_identity(first.disk, first.directory).cluster_id, uuid.uuid4)
+        for node in self.nodes:
+            node.start()
+        world.run_while(lambda: not first.leads, 10)
+        self.complete(first.host.create_task(self._grow(f"file://{home}/objects")), "founding the cluster")
+        url = f"keel://{','.join(node.member.client for node in self.nodes)}/vol"
+        self.hosts = [Host(self.network, f"client{number}") for number in range(mounts)]
+        self.volumes = [
+            AsyncVolume(url, prefer_node=self.nodes[number % nodes].member.client, leases=True, cache_size=0, insecure=True)
+            for number in range(mounts)
+        ]
+
+    async def _grow(self, store: str) -> None:
+        first, *others = self.nodes
+        for node in others:
+            await first.raft.change(partial(membership.add, member=node.member), force=True)
+            await asyncio.sleep(1)
+            await first.raft.change(partial(membership.promote, name=node.name))
+        request = admin_pb2.CreateVolumeRequest(name="vol", settings_json=json.dumps({"store": store}), mode=0o777)
+        made = await first.server.admin.CreateVolume(request, SimpleNamespace(identity=""))
+        owner = ownership.Owner(first.server.cluster_id, json.loads(made.settings_json)["uuid"])
+        ownership.write(open_store(store), "vol", owner)
+
+    def complete(self, task: asyncio.Future, what: str, limit_s: float = 60.0):
+        """Run the world until the task has its result."""
+        if not self.world.run_while(lambda: not task.done(), limit_s):
+            raise Violation(f"{what} has not ended within {limit_s:g} s")
+        return task.result()

@@ -1,0 +1,95 @@
+"""Faults of a cluster with mounts. Each gets the node to hit, the leader half of the time, and says what it did."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from random import Random
+
+from keelfs.protos.lease_times import CLOCK_RATE_MAX
+from keelfs.raft.errors import ReplicationError
+from tests.sim.coherence.cluster import Cluster, Node
+
+
+def _everybody(cluster: Cluster) -> list[str]:
+    return [node.name for node in cluster.nodes] + [host.address for host in cluster.hosts]
+
+
+def _cut(cluster: Cluster, name: str, others: list[str], rng: Random) -> str:
+    way = rng.choice(("|", "|", "|>", "<|"))
+    cluster.network.cuts |= {(name, other) for other in others if way != "<|"}
+    cluster.network.cuts |= {(other, name) for other in others if way != "|>"}
+    return f"{name} {way} {' '.join(others)}"
+
+
+def kill(cluster: Cluster, node: Node, rng: Random) -> str:
+    node.kill()
+    return node.name
+
+
+def lose_power(cluster: Cluster, node: Node, rng: Random) -> str:
+    nodes = rng.sample(cluster.nodes, rng.randint(1, len(cluster.nodes)))
+    for one in nodes:
+        one.kill(power_loss=rng)
+    return " ".join(one.name for one in nodes)
+
+
+def freeze(cluster: Cluster, node: Node, rng: Random) -> str:
+    host = rng.choice((node.host, node.host, rng.choice(cluster.hosts)))
+    host.freeze(True)
+    return host.address
+
+
+def cut_node(cluster: Cluster, node: Node, rng: Random) -> str:
+    """From some or all other nodes. Mounts still reach it."""
+    others = [one.name for one in cluster.nodes if one is not node]
+    return _cut(cluster, node.name, rng.sample(others, rng.choice((1, len(others)))), rng)
+
+
+def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
+    names = rng.choice(([node.name], [one.name for one in cluster.nodes]))
+    return _cut(cluster, rng.choice(cluster.hosts).address, names, rng)
+
+
+def reset_connections(cluster: Cluster, node: Node, rng: Random) -> str:
+    host = rng.choice((node.host, rng.choice(cluster.hosts)))
+    host.reset_connections()
+    return host.address
+
+
+def delay(cluster: Cluster, node: Node, rng: Random) -> str:
+    longest_s = rng.choice((0.01, 0.05, 0.3))
+    pairs = [pair for pair in itertools.permutations(_everybody(cluster), 2) if rng.random() < 0.5]
+    cluster.network.delays_s |= dict.fromkeys(pairs, longest_s)
+    return f"up to {longest_s} s"
+
+
+def drift_clocks(cluster: Cluster, node: Node, rng: Random) -> str:
+    rates = [rng.choice((0.5, 0.8, 1.0, CLOCK_RATE_MAX)) for _ in cluster.nodes]
+    for one, rate in zip(cluster.nodes, rates, strict=True):
+        one.host.set_rate(rate)
+    return str(rates)
+
+
+def hand_over(cluster: Cluster, node: Node, rng: Random) -> str:
+    async def transfer() -> None:
+        with contextlib.suppress(ReplicationError):
+            await node.raft.transfer("")
+
+    if node.leads:
+        node.host.create_task(transfer())
+    return node.name
+
+
+FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
+
+
+def mend(cluster: Cluster) -> None:
+    cluster.network.cuts.clear()
+    cluster.network.delays_s.clear()
+    for node in cluster.nodes:
+        if node.host.is_dead:
+            node.start()
+    for host in cluster.network.hosts.values():
+        host.freeze(False)
+        host.set_rate(1.0)

@@ -1,0 +1,131 @@
+"""The programs of jepsen's workload `coherence`, through the Python API. They record a history for jepsen's checker."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import math
+import random
+import stat
+from collections import Counter
+from typing import Any
+
+from jepsen.checkers import trees
+from jepsen.history import FAIL, OK, Operation
+from jepsen.workloads.trees import Program
+from keelfs.api.async_volume import AsyncVolume
+from tests.sim.coherence.cluster import Cluster
+from tests.sim.coherence.hosts import Host
+
+_MARK = "user.mark"
+_LONGEST = 30  # changes in one place
+_LOOKS = (0.05, 0.3, 0.9)  # after so many of the changes; a new directory stays leased until somebody looks
+_PAUSE_S = 0.2
+
+
+class Place:
+    """A directory of one program, or its names in the root."""
+
+    def __init__(self, key: str, *, is_shared: bool) -> None:
+        self._key, self._is_shared = key, is_shared
+
+    def path(self, name: str) -> str:
+        return f"{self._key}{'.' if self._is_shared else '/'}{name}" if name else self._key
+
+    async def change(self, volume: AsyncVolume, op: str, name: str, *value: Any) -> None:
+        path = self.path(name)
+        if op in ("create", "put", "write", "append"):
+            async with await volume.open(path, {"write": "wb", "append": "ab"}.get(op, "xb"), permissions=0o644) as file:
+                if value:
+                    await file.write(value[0].encode() * value[1])
+            return
+        await {
+            "mkdir": lambda: volume.mkdir(path, 0o755),
+            "unlink": lambda: volume.remove(path),
+            "rmdir": lambda: volume.rmdir(path),
+            "rename": lambda new: volume.rename(path, self.path(new)),
+            "truncate": lambda size: volume.truncate(path, size),
+            "mode": lambda mode: volume.chmod(path, mode),
+            "touch": lambda at: volume.utime(path, (at, at)),
+            "mark": lambda mark: volume.setxattr(path, _MARK, mark.encode()),
+        }[op](*value)
+
+    async def look(self, volume: AsyncVolume, names: list[str]) -> list[Any]:
+        found = {name: await _entry(volume, self.path(name)) for name in names}
+        if self._is_shared:
+            prefix = f"{self._key}."
+            listed = [name.removeprefix(prefix) for name in await volume.listdir() if name.startswith(prefix)]
+        else:
+            listed = ["", *await volume.listdir(self._key)]
+        for name in filter(None, listed[:]):
+            if await volume.isdir(self.path(name)):
+                listed += [f"{name}/{below}" for below in await volume.listdir(self.path(name))]
+        return [sorted(listed), found]
+
+
+async def _entry(volume: AsyncVolume, path: str) -> list[Any] | None:
+    try:
+        about = await volume.stat(path)
+    except FileNotFoundError:
+        return None
+    if stat.S_ISDIR(about.st_mode):
+        return [about.st_mode, None, None, []]
+    data = await volume.read_bytes(path)
+    runs, rest = [], data
+    while rest:
+        first, before, rest = chr(rest[0]), len(rest), rest.lstrip(rest[:1])
+        runs.append([first, before - len(rest)])
+    if about.st_size != len(data):
+        runs.append([f"but a size of {about.st_size}", 0])
+    mark = (await volume.getxattr(path, _MARK)).decode() if _MARK in await volume.listxattr(path) else None
+    return [about.st_mode, int(about.st_mtime), mark, runs]
+
+
+class Programs:
+    """They run on a host of their own, which no fault touches, and each call runs on its mount's host."""
+
+    def __init__(self, cluster: Cluster, count: int) -> None:
+        self.history: list[Operation] = []
+        self.through_proxies = Counter[str]()  # successful operations, by node
+        self.ends_s = math.inf
+        self._cluster, self._world = cluster, cluster.world
+        host = Host(cluster.network, "programs")
+        self.tasks = [host.create_task(self._work(number)) for number in range(count)]
+
+    async def _work(self, process: int) -> None:
+        rng = self._world.rng(f"program {process}")
+        for number in itertools.count():
+            if self._world.now >= self.ends_s:
+                return
+            await self._work_in(f"p{process}-{number}", process, rng)
+
+    async def _work_in(self, key: str, process: int, rng: random.Random) -> None:
+        clients = range(len(self._cluster.volumes))
+        program, home, looks, is_shared = Program(key, rng), rng.choice(clients), rng.choice(_LOOKS), rng.random() < 0.3
+        place = Place(key, is_shared=is_shared)
+        while program.count < _LONGEST and self._world.now < self.ends_s:
+            await asyncio.sleep(rng.choice((0, rng.uniform(0, 2 * _PAUSE_S))))
+            client = home if rng.random() < 0.95 else rng.choice(clients)
+            op, value = program.next() if is_shared or program.tree else ("mkdir", [""])
+            program.count, program.tree = program.count + 1, trees.after(program.tree, op, value)[-1]
+            if not await self._ask(client, process, op, key, value, place.change, op, *value):
+                return
+            if rng.random() < looks:
+                touched = value[: 2 if op == "rename" else 1]
+                names = [*reversed(touched), *rng.sample(sorted(program.tree), min(1, len(program.tree)))]
+                other = rng.choice([one for one in clients if one != client])
+                await self._ask(other, process, trees.LOOK, key, touched, place.look, names)
+
+    async def _ask(self, client: int, process: int, op: str, key: str, value: list[Any], call: Any, *arguments: Any) -> bool:
+        volume, called_s, done = self._cluster.volumes[client], self._world.now, asyncio.get_running_loop().create_future()
+        self._cluster.hosts[client].create_task(call(volume, *arguments)).add_done_callback(done.set_result)
+        try:
+            kind, result = OK, (await done).result()
+        except OSError as error:
+            kind, result = FAIL, errno.errorcode[error.errno]
+        self.history.append(Operation(client, process, op, key, value, result, kind, called_s, self._world.now))
+        self._world.trace(f"{self.history[-1]} {result if kind == FAIL else ''}")
+        if kind == OK and (dialer := volume._connection.current.meta.dialer).is_proxied:
+            self.through_proxies[dialer.current.host] += 1
+        return kind == OK
