@@ -347,13 +347,14 @@ def waits_for_members() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Defect:
-    """`where`: in which processes. `workload` and `nemesis`: the run that must find it."""
+    """`where`: in which processes. `workload`, `nemesis` and `mounts_at`: the run that must find it."""
 
     name: str
     where: str
     workload: str
     nemesis: str
     patch: Callable[[], None]
+    mounts_at: str = "leader"  # through proxies, answers come later, which can hide a defect of something else
 
     @property
     def what(self) -> str:
@@ -375,8 +376,8 @@ _ALL: Final = (
     Defect("drops-writes", SERVER, "register", "none", drops_writes),
     Defect("skips-changes", SERVER, "changes", "none", skips_changes),
     Defect("answers-behind", SERVER, "mirrors", "none", answers_behind),
-    Defect("answers-from-old-state", SERVER, "coherence", "none", answers_from_old_state),
-    Defect("reads-without-lease", SERVER, "coherence", "none", reads_without_lease),
+    Defect("answers-from-old-state", SERVER, "coherence", "none", answers_from_old_state, mounts_at="all"),
+    Defect("reads-without-lease", SERVER, "coherence", "none", reads_without_lease, mounts_at="all"),
     Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
     Defect("overlooks-leases", SERVER, "snapshots", "none", overlooks_leases),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),

@@ -106,7 +106,8 @@ class Runs:
     def defect(self, name: str) -> str:
         """The same: it must be found."""
         defect = DEFECTS[name]
-        found = any(self.one(defect.workload, defect.nemesis, "--defect", name) == 1 for _ in range(ATTEMPTS))
+        words = ("--defect", name, "--mounts-at", defect.mounts_at)
+        found = any(self.one(defect.workload, defect.nemesis, *words) == 1 for _ in range(ATTEMPTS))
         return "" if found else f"{name} was not found in {ATTEMPTS} runs"
 
 

@@ -107,12 +107,13 @@ def hosts(plan: Plan) -> Hosts:
     nodes = tuple(f"n{number}" for number in range(1, plan.nodes + 1))
     # The first node leads at the start, so the first mount prefers another one.
     turns = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
-    spreads = plan.mounts_at == ALL_NODES and plan.nodes > 1
+    # A proxy would delay a writer's answer until a mirror has the change anyway.
+    spreads = plan.mounts_at == ALL_NODES and plan.nodes > 1 and not any(consistency)
     return Hosts(
         nodes=nodes,
         clients=tuple(f"client{number}" for number in range(len(consistency))),
         consistency=consistency,
-        preferred=tuple(next(turns) if spreads and not at_mirror else "" for at_mirror in consistency),
+        preferred=tuple(next(turns) if spreads else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
         subdir="" if plan.workload in WITH_TRASH else plan.subdir,
