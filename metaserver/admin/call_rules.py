@@ -25,6 +25,7 @@ class Rule(NamedTuple):
     hide: Callable[[Any], None] | None = None  # removes file names from the reply to an operator
     exempt: Callable[[str, Any], bool] | None = None  # whether this name needs no grant for this request
     logged: bool = False  # the server logs who made the call
+    shows: bool = False  # it changes what mounts see or may do, so it returns when the proxies have applied it
 
 
 def authorize(method: str, name: str, grants: Sequence[Grant], request: object) -> tuple[Grant, ...]:
@@ -98,9 +99,8 @@ def _rows(service: str, methods: str, rule: Rule) -> dict[str, Rule]:
 _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 
 RULES: Final[dict[str, Rule]] = {
-    **_rows(
-        "Admin", "CreateVolume DestroyVolume Restore RestoreSnapshot Repair AddGrant RevokeGrant Finalize", Rule(logged=True)
-    ),
+    **_rows("Admin", "DestroyVolume Restore RestoreSnapshot AddGrant RevokeGrant", Rule(logged=True, shows=True)),
+    **_rows("Admin", "CreateVolume Repair Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
@@ -108,14 +108,14 @@ RULES: Final[dict[str, Rule]] = {
     "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", Rule(_OPERATOR)),
     "Admin.RunBackup": Rule(_OPERATOR, logged=True),
-    "Admin.SetVolume": Rule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True),
+    "Admin.SetVolume": Rule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True, shows=True),
     "Admin.Members": Rule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": Rule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
     "Admin.ListVolumes": Rule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
     "Admin.SaveImage": Rule(_MIRROR, logged=True),
     "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
-    **_rows("Admin", "Summary GetQuota ListQuotas ReadSnapshots", Rule(_MOUNT)),
-    **_rows("Admin", "SetQuota RemoveTree ChangeSnapshots", Rule(_MOUNT)),
+    **_rows("Admin", "Summary GetQuota ListQuotas ReadSnapshots SetQuota", Rule(_MOUNT)),
+    **_rows("Admin", "RemoveTree ChangeSnapshots", Rule(_MOUNT, shows=True)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", Rule(_OPERATOR)),  # an operator gets no paths
     "Changelog.Follow": Rule(_MIRROR),
     "Changelog.Watch": Rule(_MOUNT),

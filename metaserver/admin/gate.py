@@ -66,6 +66,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         async def answer(request: Any, context: Any) -> Any:
             async with admitted(request, context) as call:
                 reply = await inner(request, call)
+                if RULES[method].shows and (downlinks := self._leadership.downlinks()) is not None:
+                    await downlinks.applied()
                 if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
                     hide(reply)
                 return reply

@@ -141,7 +141,7 @@ class ServingState(ABC):
         self.tables.start(tasks)
         tasks.start("expiry", self.sessions.run)
         tasks.start("grants", self.streams.review_sessions)
-        tasks.start("limits", partial(self.tables.budgets.run, self.streams.fence))
+        tasks.start("limits", partial(self.tables.budgets.run, self.streams.fence, self.streams.all_sessions))
         tasks.every(listing_pages.UNUSED_S, "listings", self.pages.drop_unused)
 
     def end(self, ending: Ending, error: ReplicationError) -> None:

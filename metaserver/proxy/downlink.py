@@ -25,7 +25,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.proxy.link import HELD_FRAME_BYTES, Link, Outlet
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
@@ -38,6 +38,7 @@ from keelfs.metaserver.session.streams import Budget, Stream
 from keelfs.metaserver.session.turns import UNLIMITED, Share
 from keelfs.protos import link_pb2
 from keelfs.protos.lease_times import LEASE_S
+from keelfs.raft.answers import settle
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 
 #: A link's lease is extended by this much more than needed, so that not every frame has to visit every watcher.
 _AHEAD_S: Final = 0.25
-_HELD_FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +61,7 @@ class Downlinks:
     open_files: OpenFiles
     barrier: Barrier
     links: set[Link] = field(default_factory=set)
+    watchers: set[Stream] = field(default_factory=set)
     tasks: BackgroundTasks = field(default_factory=BackgroundTasks)
     #: In place of the watchers' sessions. No real one is negative.
     numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(-1, -1))
@@ -78,6 +79,14 @@ class Downlinks:
         link.start(_Downlink(self, link, caller))
         self.links.add(link)
         return link
+
+    async def applied(self) -> None:
+        """Return when every proxy has applied what this node has, or has lost its lease."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        seq = -next(self.acknowledgements.own_seqs)  # the proxy knows no such change, so it answers when it gets here
+        self.acknowledgements.notified(0, seq, self.watchers)
+        self.acknowledgements.answer(0, seq, partial(settle, done, None))
+        await done
 
     def close(self) -> None:
         """Call this before the streams end. Then the proxies keep their mounts for the next leader."""
@@ -223,9 +232,11 @@ class _Downlink:
         watcher.lease_ends_s = self._lease_ends_s
         if self._link.is_open:
             self._leader.interest.join(watcher)
+            self._leader.watchers.add(watcher)
         return watcher
 
     def _forget(self, watcher: _Watcher) -> None:
+        self._leader.watchers.discard(watcher)
         self._leader.interest.leave(watcher)
         self._leader.acknowledgements.leave(watcher)
 
@@ -260,6 +271,7 @@ class _Channel:
         self._number = number
         self._channels = channels
         self._attached: tuple[LiveSession, Stream] | None = None
+        self._outlet: Outlet  # since the attach
         self._held: deque[bytes] = deque()  # frames that wait until there is room
         self._held_bytes = 0
         self._is_waiting = False
@@ -272,10 +284,12 @@ class _Channel:
     async def attach(self, opening: link_pb2.Open, caller: Caller, watcher_of: Callable[[int], Stream]) -> None:
         begun = await self._streams.begin(opening.frame, caller, watcher_of)
         if isinstance(begun, Ending):
-            self._end(begun)
+            self._link.send(id=self._number, frame=begun.frame())
+            self.close()
             return
         self._attached = _, stream = begun
-        stream.wake, stream.proxy = self._wake, opening.node
+        self._outlet = Outlet(self._link, self._number, stream.lane)
+        stream.wake, stream.lane.on_shed, stream.proxy = self._wake, self._outlet.clear, opening.node
         if self._is_open:
             self._flush()
         else:
@@ -283,7 +297,7 @@ class _Channel:
 
     def take(self, raw: bytes) -> None:
         self._held.append(raw)
-        self._held_bytes += len(raw) + _HELD_FRAME_BYTES
+        self._held_bytes += len(raw) + HELD_FRAME_BYTES
         self._take_held()
 
     def _take_held(self) -> None:
@@ -292,7 +306,7 @@ class _Channel:
         session, stream = self._attached
         while self._held and not self._is_waiting:
             raw = self._held.popleft()
-            self._held_bytes -= len(raw) + _HELD_FRAME_BYTES
+            self._held_bytes -= len(raw) + HELD_FRAME_BYTES
             self._streams.take(session, stream, raw)
             if self._streams.busy(stream):
                 self._is_waiting = True
@@ -314,15 +328,11 @@ class _Channel:
         if self._attached is None:
             return
         _, stream = self._attached
-        for raw in stream.gather():
-            self._link.send(id=self._number, frame=raw)
+        self._outlet.send(*stream.gather())
         stream.relieve()
         if stream.ending is not None:
-            self._end(stream.ending)
-
-    def _end(self, ending: Ending) -> None:
-        self._link.send(id=self._number, frame=ending.frame())
-        self.close()
+            self._outlet.send(stream.ending.frame())
+            self.close()
 
     def close(self) -> None:
         """An attach continues, because its session may be in the log already."""

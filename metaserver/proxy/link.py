@@ -1,12 +1,14 @@
 """The connection between a proxy and the leader, at either end (protos/link.proto).
 
-All items of one iteration of the event loop share a frame. Both ends always read. The limits of each mount's stream bound what
-is on its way, so a link is only closed if the other end has stopped.
+All items of one iteration of the event loop share a frame. While the connection is congested, the frames of each mount wait in
+its Outlet, and count towards its limits. The link's own items pass them. So a flood costs only its author, and a link is only
+closed if the other end has stopped.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
@@ -22,11 +24,14 @@ from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, frame
 if TYPE_CHECKING:
     import ssl
 
+    from keelfs.metaserver.session.turns import Lane
+
 _log = get_logger(__name__)
 
 #: The first frame of a proxy.
 REQUEST: Final = meta_pb2.ClientFrame(link=True).SerializeToString()
 UNSENT_BYTES_MAX: Final = 256 << 20
+HELD_FRAME_BYTES: Final = 40  # memory of a frame that waits, beyond its length
 _FRAME_BYTES_AIM: Final = 1 << 20
 
 
@@ -49,6 +54,8 @@ class Link(asyncio.Protocol):
         on_gone: Callable[[], None] = lambda: None,
     ) -> None:
         self.is_open = False
+        self.is_congested = False
+        self.waiting: Final[deque[Outlet]] = deque()  # for the end of the congestion, the next one first
         self._on_fatal = on_fatal
         self._index = index
         self._on_gone = on_gone
@@ -89,6 +96,10 @@ class Link(asyncio.Protocol):
         if self._unsent_bytes >= _FRAME_BYTES_AIM:
             self._write()
 
+    def set_reading(self, *, reads: bool) -> None:
+        if self.is_open:
+            (self._transport.resume_reading if reads else self._transport.pause_reading)()
+
     def close(self) -> None:
         """What is queued is lost."""
         if self.is_open:
@@ -96,6 +107,11 @@ class Link(asyncio.Protocol):
             self._transport.abort()
             if self._end is not None:
                 self._end.closed()
+            self.resume_writing()  # empties the outlets
+
+    def _send_waiting(self) -> None:
+        while self.waiting and not self.is_congested:
+            self.waiting.popleft().send_next()
 
     def _flush(self) -> None:
         if self._unsent.items:
@@ -114,7 +130,15 @@ class Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport, self.is_open = cast("asyncio.Transport", transport), True
+        self._transport.set_write_buffer_limits(_FRAME_BYTES_AIM)
         self._transport.write(MAGIC)
+
+    def pause_writing(self) -> None:
+        self.is_congested = self.is_open
+
+    def resume_writing(self) -> None:
+        self.is_congested = False
+        asyncio.get_running_loop().call_soon(self._send_waiting)
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -133,3 +157,40 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_gone()
         self.close()
+
+
+class Outlet:
+    """Sends the frames of one channel, in their order. Those that wait count as memory of the mount's `lane`."""
+
+    def __init__(self, link: Link, channel: int, lane: Lane) -> None:
+        self._link = link
+        self._channel = channel
+        self._lane = lane
+        self._frames: deque[bytes] = deque()
+
+    def send(self, *frames: bytes) -> None:
+        link, held_bytes = self._link, 0
+        for raw in frames:
+            if not link.is_congested and not link.waiting:
+                link.send(id=self._channel, frame=raw)
+                continue
+            if not self._frames:
+                link.waiting.append(self)
+            self._frames.append(raw)
+            held_bytes += len(raw) + HELD_FRAME_BYTES
+        if held_bytes:
+            self._lane.hold(held_bytes)  # beyond its identity's limit, this ends the stream
+
+    def send_next(self) -> None:
+        """It is this channel's turn."""
+        if self._frames:
+            self._link.send(id=self._channel, frame=(raw := self._frames.popleft()))
+            if self._frames:
+                self._link.waiting.append(self)
+            self._lane.resume(lambda: None, len(raw) + HELD_FRAME_BYTES)
+
+    def clear(self) -> None:
+        """Drop what waits. The stream has ended."""
+        frames, self._frames = self._frames, deque()
+        if frames:
+            self._lane.resume(lambda: None, sum(map(len, frames)) + len(frames) * HELD_FRAME_BYTES)

@@ -20,6 +20,8 @@ from typing import Final
 from keelfs.core import footprint
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
+from keelfs.metaserver.proxy.link import Outlet
 from keelfs.metaserver.proxy.shared_leases import READS, is_in_snapshot, subject
 from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
@@ -30,6 +32,7 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 
 ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has another leader; resume the session", stays=True)
@@ -39,6 +42,7 @@ _OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "read_
 #: Their answers may be cached.
 _SHOWING: Final = READS | {"open", "resolve"}
 _LEASING: Final = frozenset(("mkdir", "acquire_lease"))
+_LOCKING: Final = frozenset(("set_lock", "lock_wait"))
 #: A proxy passes on about this many reports a second. The next one of a mount has what a skipped one had.
 _REPORTS_PER_S: Final = 100
 _HEARTBEATS_PER_TTL: Final = 3
@@ -66,17 +70,21 @@ class Channel:
         self.uplink: Final = uplink
         self._early: list[meta_pb2.ServerFrame] = []
         self._session: ProxiedSession | None = None
+        self._outlet: Outlet | None = None
         self._number = uplink.open(self, opening)
 
-    def start(self, session: ProxiedSession) -> None:
-        self._session = session
+    def start(self, session: ProxiedSession, stream: Stream) -> None:
+        self._session, self._outlet = session, Outlet(self.uplink.link, self._number, stream.lane)
         while self._early:
             session.frame(self._early.pop(0))
 
     def send(self, frame: meta_pb2.ClientFrame) -> None:
-        self.uplink.link.send(id=self._number, frame=frame.SerializeToString())
+        assert self._outlet is not None
+        self._outlet.send(frame.SerializeToString())
 
     def close(self) -> None:
+        if self._outlet is not None:
+            self._outlet.clear()
         self.uplink.close_channel(self._number)
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
@@ -99,9 +107,11 @@ class ProxiedSession:
 
     def __init__(self, proxy: Proxy, session: LiveSession, channel: Channel | None, attached: meta_pb2.Attached | None) -> None:
         self.session: Final = session
+        session.lease_s = LEASE_S  # that of the link, even if release 0.2 has promised more
         self.stream: Stream | None = None
         #: The mount may hold directories, or has not told the leader yet that its old caches are gone. So it renews there.
         self.may_lease = attached is not None and not attached.snapshot
+        self._may_await_lock = False  # the leader tells only an attached session that it has got one
         self._proxy = proxy
         self._channel = channel
         self._attached = attached
@@ -119,19 +129,19 @@ class ProxiedSession:
     @property
     def needs_leader(self) -> bool:
         """Whether the mount or the leader waits for the other."""
-        return self.may_lease or bool(self._unanswered)
+        return self.may_lease or self._may_await_lock or bool(self._unanswered)
 
     def amend(self, attached: meta_pb2.Attached) -> None:
         if self._attached is not None:
             own = meta_pb2.Attached(cached_opens=attached.cached_opens, renews=attached.renews, uncached=attached.uncached)
             attached.CopyFrom(self._attached)
             attached.cached_opens, attached.renews, attached.uncached = own.cached_opens, own.renews, own.uncached
-        attached.proxied = True
+        attached.proxied, attached.lease_s = True, int(self.session.lease_s)
 
     def join(self, stream: Stream) -> None:
         self.stream = stream
         if self._channel is not None:
-            self._channel.start(self)
+            self._channel.start(self, stream)
             if self.is_cut_off:  # a newer link has not taken account of this session
                 stream.end(ATTACH_AGAIN)
 
@@ -148,8 +158,9 @@ class ProxiedSession:
         proxy, now_s = self._proxy, self.session.heard_s
         if frame.holds_follow and (uplink := proxy.link.get()) is not None:
             before, self._presumed = self._presumed, proxy.open_files.presumed(self.session.id)
-            uplink.link.send(presume=link_pb2.Presume(session=self.session.id, inodes=self._presumed - before))
-        if frame.report:
+            if added := self._presumed - before:
+                uplink.link.send(presume=link_pb2.Presume(session=self.session.id, inodes=added))
+        if 0 < len(frame.report) <= REPORT_BYTES_MAX:
             self._report = frame.report
         is_report_due = bool(frame.report) and now_s >= self._reported_s + proxy.count() / _REPORTS_PER_S
         if is_report_due or now_s >= self._sent_s + self._heartbeat_s:
@@ -205,6 +216,7 @@ class ProxiedSession:
         stream.in_flight += 1
         stream.lane.hold(size)
         self.may_lease |= kind in _LEASING
+        self._may_await_lock |= kind in _LOCKING
         if kind == "lookup" and (stream.guard is None or stream.guard.allows(request, kind)):
             self._proxy.interest.watch(stream, request.lookup.parent)
 

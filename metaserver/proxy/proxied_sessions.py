@@ -9,6 +9,7 @@ thousands of mounts that must not take an attach each. So the proxy
 4. ends the first measure when the last of their old caches is gone.
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
+It cannot learn of revocations then, so it stops after ALONE_S, or when it finds that it cannot follow a leader.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
+ALONE_S: Final = 3600.0
 _LOOK_S: Final = 0.05
 #: After a failover, the mounts that wait for nothing attach again within this part of their time to live.
 _RETURN_PART: Final = 1 / 3
@@ -86,6 +88,8 @@ class ProxiedSessions:
         self._sessions: dict[int, ProxiedSession] = {}
         self._returning: dict[int, ProxiedSession] = {}  # those that are cut off, and wait for their turn to attach again
         self._term = 0  # of the last link
+        self._linked_s = resources.clock()  # when it was last in use
+        self._is_behind = False  # a leader answers, but the state here has not reached its state
         self._notices = Notices(resources.clock)
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER)
@@ -94,10 +98,11 @@ class ProxiedSessions:
     # --- mounts ---
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> ProxiedSession | None:
-        if attach.session >= FIRST_SESSION:
-            return None
-        if (uplink := await self._linked()) is None:
-            return self._without_leader(attach, permit)
+        is_local = attach.session >= FIRST_SESSION
+        if is_local or (uplink := await self._linked()) is None:
+            if self._is_outdated:
+                raise AttachRefused(_NO_LEADER)
+            return None if is_local else self._without_leader(attach, permit)
         channel = Channel(uplink, _opening(attach, connected, self._resources.config.name))
         try:
             first = await channel.first
@@ -109,6 +114,11 @@ class ProxiedSessions:
         m = first.attached
         record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
         return self._add(record, channel, m)
+
+    @property
+    def _is_outdated(self) -> bool:
+        """Whether the state here is too old even for snapshots."""
+        return self._is_behind or self._resources.clock() >= self._linked_s + ALONE_S
 
     async def _linked(self) -> Uplink | None:
         if self._link.get() is None and self._leader() is not None:
@@ -154,14 +164,18 @@ class ProxiedSessions:
     async def run(self) -> None:
         try:
             while True:
-                if (leader := self._leader()) is not None:
-                    await self._follow(leader)
+                if (leader := self._leader()) is None or not await self._follow(leader):
+                    self._is_behind = False
+                if self._is_outdated:
+                    for stream in [one.stream for one in (*self._sessions.values(), *self._local) if one.stream is not None]:
+                        stream.end(_NO_LEADER)
+                self._link.drop_ended()
                 await asyncio.sleep(_LOOK_S)
         finally:
             self._confirmations.close(Stopped("this node has stopped serving mounts"))
 
-    async def _follow(self, leader: Member) -> None:
-        """Keep a link to this node for as long as it leads."""
+    async def _follow(self, leader: Member) -> bool:
+        """Keep a link to this node for as long as it leads. Returns False if it cannot be reached."""
         try:
             async with asyncio.timeout(TRUSTED_S):
                 link = await Link.connect(leader.client, self._tls(), self._resources.on_fatal)
@@ -169,27 +183,38 @@ class ProxiedSessions:
             if self._notices.due("link", leader.name):
                 why = str(error) or "no answer"
                 _log.warning("the leader's client port cannot be reached, so this node serves only snapshots", why=why)
-            return
+            return False
         try:
             await self._keep(Uplink(self._resources, link, self._on_awaited), leader)
         finally:
             link.close()
+        return True
 
     async def _keep(self, uplink: Uplink, leader: Member) -> None:
         clock = self._resources.clock
-        volumes = {one.session.volume for one in self._sessions.values()}
-        uplink.link.send(watch_volumes=link_pb2.Numbers(numbers=volumes))
-        uplink.confirm(lambda item: self._on_linked(uplink) if item is not None else None)
+        volumes: set[int] = set()
+
+        def caught_up(item: link_pb2.LinkItem | None) -> None:
+            """Before this, no change may wait for this node. It may be far behind, and ask for one link after the other."""
+            if item is not None and uplink.link.is_open:
+                volumes.update(one.session.volume for one in self._sessions.values())
+                uplink.link.send(watch_volumes=link_pb2.Numbers(numbers=volumes))
+                uplink.confirm(lambda item: self._on_linked(uplink) if item is not None else None)
+
+        uplink.confirm(caught_up)
         per_s = max(len(self._sessions) / (self._local.ttl_s * _RETURN_PART), _RETURNS_PER_S_MIN)
         returned_s = covered_until_s = clock()
         while uplink.is_trusted() and self._leader() in (leader, None):
             uplink.renew_if_due()
-            if not uplink.term or self._returning:
+            if is_linked := self._link.get() is uplink:
+                self._linked_s = clock()
+            self._is_behind = not is_linked and (self._is_behind or uplink.is_behind)
+            if not is_linked or self._returning:
                 covered_until_s = clock() + LEASE_S
             elif volumes and clock() >= covered_until_s:
                 volumes.clear()
                 uplink.link.send(watch_volumes=link_pb2.Numbers())
-            if uplink.term and (count := int((clock() - returned_s) * per_s)):
+            if is_linked and (count := int((clock() - returned_s) * per_s)):
                 returned_s = clock()
                 await self._return(count)
             await asyncio.sleep(_LOOK_S)
@@ -220,9 +245,9 @@ class ProxiedSessions:
 
     async def _return(self, count: int) -> None:
         """Have so many of the mounts attach that the leader does not know."""
-        for proxied in list(itertools.islice(self._returning.values(), count)):
-            if proxied.stream is not None:
-                proxied.stream.end(ATTACH_AGAIN)
+        streams = (one.stream for one in self._returning.values() if one.stream is not None and one.stream.ending is None)
+        for stream in list(itertools.islice(streams, count)):
+            stream.end(ATTACH_AGAIN)
         for session in list(itertools.islice(self._local, count)):
             await self._local.close(session, expired=True)
 

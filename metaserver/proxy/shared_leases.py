@@ -63,7 +63,7 @@ class SharedLeases:
         if kind not in READS or is_in_snapshot(stream, ino := subject(kind, message := getattr(request, kind))):
             return False
         if (uplink := self._link.get()) is None:
-            self._link.wait(partial(again, reported))
+            self._link.wait(partial(again, reported), stream)
             return True
         shared, allowed = uplink.shared, (0, stream.session)
         shown, is_unknown = [], False

@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import link_pb2, meta_pb2
 from keelfs.protos.lease_times import TRUSTED_S
 from keelfs.raft.errors import ReplicationError
@@ -23,7 +24,7 @@ from keelfs.raft.errors import ReplicationError
 Answered = Callable[[link_pb2.LinkItem | None], None]
 
 _RENEW_S: Final = 1.0
-_HELD_BYTES_MAX: Final = 64 << 20
+_HELD_BYTES_MAX: Final = 16 << 20  # beyond this, the link is not read
 
 
 class ChannelEnd(Protocol):
@@ -52,9 +53,15 @@ class Uplink:
         self._asked: dict[int, Answered] = {}
         self._held: deque[link_pb2.LinkFrame] = deque()
         self._held_bytes = 0
+        self._reads = True
         self._is_fetching = False
         self._renewed_s = self._asked_s = self._clock()
         link.start(self)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether a frame of the leader waits for the state here."""
+        return bool(self._held)
 
     def is_trusted(self) -> bool:
         """Whether the leader still waits for this proxy. Closes the link if that is not certain any more."""
@@ -97,8 +104,6 @@ class Uplink:
         self._held.append(frame)
         self._held_bytes += frame.ByteSize()
         self._deliver()
-        if self._held_bytes > _HELD_BYTES_MAX:
-            self.link.close()
 
     def closed(self) -> None:
         self.shared.clear()
@@ -116,6 +121,9 @@ class Uplink:
             self._held_bytes -= frame.ByteSize()
             for item in frame.items:
                 self._take(item)
+        if self._reads != (self._held_bytes <= _HELD_BYTES_MAX):
+            self._reads = not self._reads
+            self.link.set_reading(reads=self._reads)
         if self._held and not self._is_fetching:  # followers would learn of a commit only with the next batch
             self._is_fetching = True
             self._log.wait(self._fetched)
@@ -142,19 +150,25 @@ class CurrentLink:
 
     def __init__(self) -> None:
         self._uplink: Uplink | None = None
-        self._waiting: list[Callable[[], None]] = []
+        self._waiting: dict[Stream | None, list[Callable[[], None]]] = {}
 
     def get(self) -> Uplink | None:
         return self._uplink if self._uplink is not None and self._uplink.is_trusted() else None
 
     def set(self, uplink: Uplink) -> None:
-        self._uplink, waiting, self._waiting = uplink, self._waiting, []
-        for then in waiting:
+        self._uplink, waiting, self._waiting = uplink, self._waiting, {}
+        for then in itertools.chain.from_iterable(waiting.values()):
             then()
 
-    def wait(self, then: Callable[[], None]) -> None:
-        """Call `then` when there is a new link."""
-        self._waiting.append(then)
+    def wait(self, then: Callable[[], None], stream: Stream | None = None) -> None:
+        """Call `then` when there is a new link, or some time after `stream` has ended."""
+        self._waiting.setdefault(stream, []).append(then)
+
+    def drop_ended(self) -> None:
+        """Call this regularly while there is no link."""
+        for stream in [one for one in self._waiting if one is not None and one.ending is not None]:
+            for then in self._waiting.pop(stream):
+                then()
 
     def confirm(self, done: Callable[[object], None]) -> None:
         """Like Replicator.confirm, but it outlasts a failover."""

@@ -247,6 +247,8 @@ class Requests:
         try:
             if not seq:
                 raise FsError(errno.EINVAL, f"{kind} without seq")
+            if seq >= 1 << 63:  # a link to a proxy carries it with a sign
+                raise FsError(errno.EINVAL, f"{kind} with a seq of more than 63 bits")
             op = wire.accept(request, kind)
             item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after)
             if read_only.may_concern(op) and self._answers_read_only(session, stream, request, op):

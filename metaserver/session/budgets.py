@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,7 +24,7 @@ from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHED
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.sessions import Sessions
+from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.session.streams import NUMBERS_CREDIT_S, Budget, Stream
 from keelfs.metaserver.session.turns import ALONE, SHARED, UNLIMITED, Share
 from keelfs.protos.lease_times import LEASE_S
@@ -154,16 +154,17 @@ class Budgets:
 
     # --- sums ---
 
-    async def run(self, fence: Callable[[int, str], None]) -> None:
+    async def run(self, fence: Callable[[int, str], None], every: Callable[[], Iterable[LiveSession]]) -> None:
         while True:
             await asyncio.sleep(SURVEY_S * (1 + len(self.sessions) // _SESSIONS_PER_SURVEY))
-            await self.survey(fence)
+            await self.survey(fence, every())
 
-    async def survey(self, fence: Callable[[int, str], None]) -> None:
-        """Enforce the limits on sums. `fence(session, why)` closes a session."""
+    async def survey(self, fence: Callable[[int, str], None], every: Iterable[LiveSession]) -> None:
+        """Enforce the limits on sums. `fence(session, why)` closes a session. `every` includes the sessions that this node
+        forwards: they open files here too."""
         self._forget_ended()
         sessions: dict[Budget, dict[int, Caller]] = {}
-        for session in self.sessions:
+        for session in every:
             if session.permit is not None:
                 sessions.setdefault(self._of_identity(session.permit.caller), {})[session.id] = session.permit.caller
         for budget in self._connected:
@@ -175,7 +176,7 @@ class Budgets:
         for budget, callers in sessions.items():
             if not budget.is_admin:
                 self._limit_open_files(callers, fence)
-                await self._limit_locks(budget, callers)
+                await self._limit_locks(budget, {number: one for number, one in callers.items() if self.sessions.get(number)})
 
     def _limit_watches(self, streams: list[Stream]) -> None:
         count = self.interest.count

@@ -19,6 +19,7 @@ over.
 A stream whose root is in a snapshot has one watch for all of it, because only its deletion changes it.
 
 A stream that comes through a proxy gets no invalidations from the leader. Its watches are those of the proxy's watcher.
+If it sees only a subtree, the watcher also waits for each change of a directory that may alter what the subtree shows.
 
 While a volume has a single stream, watches are recorded but no invalidations are sent.
 """
@@ -48,6 +49,8 @@ _Touch = Callable[["CacheInterest", int, Op, Result], None]
 
 #: The watches of ended streams are removed together, when there is one such stream for this many live ones.
 _LEFT_SHARE: Final = 16
+#: If they change a directory, a grant may show other inodes below it.
+_REGRANTING: Final = frozenset((ops.Rename, ops.RemoveTree, ops.SetAttr, ops.SetXattr, ops.RemoveXattr))
 
 
 class CacheInterest:
@@ -74,6 +77,7 @@ class CacheInterest:
         self._counts: dict[int, int] = {}  # slot -> watches
         self._volumes: dict[int, int] = {}  # volume -> bits of its streams
         self._everything: dict[int, int] = {}  # volume -> bits of streams that get all changes
+        self._guarding: dict[int, int] = {}  # volume -> bits of watchers that have had a stream with a subtree
         self._sessions: dict[int, Stream] = {}
 
     @property
@@ -101,6 +105,8 @@ class CacheInterest:
         """Start sending the stream invalidations for what it watches."""
         if stream.watcher is not None:
             stream.bit, stream.slot = stream.watcher.bit, stream.watcher.slot
+            if stream.guard is not None and not stream.guard.subtree.is_whole:
+                self._guarding[stream.volume] = self._guarding.get(stream.volume, 0) | stream.bit
         else:
             stream.bit = bit = ~self._taken & (self._taken + 1)  # the lowest free one
             stream.slot = slot = bit.bit_length() - 1
@@ -128,7 +134,7 @@ class CacheInterest:
             self._forget_watches(self._left)
             self._taken &= ~self._left
             self._left = 0
-        for table in (self._volumes, self._everything):
+        for table in (self._volumes, self._everything, self._guarding):
             left = table.get(stream.volume, 0) & ~bit
             if left:
                 table[stream.volume] = left
@@ -210,6 +216,8 @@ class CacheInterest:
         # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
         if others and not result.again and not self._is_leased(item, result):
             touch(self, others, item.op, result)
+            if self._guarding and type(item.op) in _REGRANTING and (inode.is_dir or (result.other or inode).is_dir):
+                self._notified.update([self._streams[slot] for slot in _slots(self._guarding.get(inode.volume, 0))])
         seq = item.seq or (next(self._acknowledgements.own_seqs) if self._moved else 0)  # `keelfs file remove` has none
         if self._notified:
             if author is not None:

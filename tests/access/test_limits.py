@@ -60,7 +60,8 @@ def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -
 
 
 async def survey(site: Site) -> None:
-    await site.server.leader_state.tables.budgets.survey(site.server.leader_state.streams.fence)
+    state = site.server.leader_state
+    await state.tables.budgets.survey(state.streams.fence, state.sessions)
 
 
 async def attach_many(site: Site, name: str, count: int) -> list[Peer]:

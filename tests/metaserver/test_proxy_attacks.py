@@ -1,0 +1,268 @@
+"""Hostile mounts at proxies, and proxies that are behind or cut off."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import fcntl
+import json
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from stream_peer import ino_of
+from test_proxies import Mount, Site, nodes, site  # noqa: F401
+from test_server_real_cluster import Node
+
+from keelfs.metaserver.proxy import link, proxied_session, proxied_sessions, uplink
+from keelfs.metaserver.serving import queries
+from keelfs.metaserver.session import budgets, lease_period, open_files
+from keelfs.metaserver.session.outbox import Outbox
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.tls.certificates import make_client
+from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+@pytest.fixture
+def cluster(site: Site) -> Site:  # noqa: F811
+    return site
+
+
+def state_of(proxy: Node) -> Any:
+    return proxy.server._leadership.proxy_state
+
+
+def uplink_of(proxy: Node) -> Any:
+    return state_of(proxy)._proxied._link.get()
+
+
+@contextlib.contextmanager
+def behind(proxy: Node) -> Iterator[list[uplink.Uplink]]:
+    """The node's links see a state that does not advance, as with a full disk. Yields a link for each frame that waits."""
+    store, deliver, stuck = state_of(proxy)._resources.store, uplink.Uplink._deliver, []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(uplink.Uplink, "_deliver", lambda self: stuck.append(self) if self._store is store else deliver(self))
+        yield stuck
+    for one in stuck:
+        one._deliver()
+
+
+async def snapshot(cluster: Site, files: int = 1) -> list[int]:
+    """Makes d@s."""
+    author = await cluster.mount(cluster.leader)
+    directory = await author.mkdir(b"d")
+    made = [ino_of(await author.create(b"f%d" % at, directory)) for at in range(files)]
+    assert not (await author.change(create_snapshot=pb.CreateSnapshot(ino=directory, name=b"s"))).errno
+    return made
+
+
+@contextlib.asynccontextmanager
+async def tenant(cluster: Site, proxy: Node, path: str, subdir: bytes) -> Any:
+    certs, name = proxy.data.parent / "certs", cluster.volume
+    make_client(certs, name)
+    grant = {"name": name, "role": "mount", "volume": cluster.volume, "path": path, "mode": "read-only"}
+    async with cluster.leader.harness.admin_stub() as stub:
+        await stub.AddGrant(admin_pb2.AddGrantRequest(grant_json=json.dumps(grant)))
+    await cluster.mount(proxy)  # the proxy has the grant now
+    mount = Mount(proxy.listen, contexts_of(TlsFiles.of(certs, name)).client())
+    try:
+        yield await mount.attach(cluster.volume, subdir=subdir, acknowledges=True, any_node=True)
+    finally:
+        await mount.close()
+
+
+async def test_a_proxy_grants_no_lease_that_outlasts_its_link(cluster: Site, monkeypatch) -> None:
+    monkeypatch.setattr(lease_period, "of_secret", lambda secret: 20)  # as if release 0.2 had opened them in a crowd
+    assert (await cluster.mount(cluster.leader)).attached.lease_s == 20
+    assert (await cluster.mount(cluster.followers[0])).attached.lease_s == LEASE_S
+
+
+async def test_a_proxy_that_is_behind_delays_no_change_and_serves_no_snapshot(cluster: Site) -> None:
+    """It asks for one link after the other."""
+    await snapshot(cluster)
+    proxy = cluster.followers[0]
+    mount, first = await cluster.mount(proxy, subdir=b"d@s"), uplink_of(proxy)
+    with behind(proxy) as stuck:
+        first.link.close()
+        await until(lambda: stuck, "the answer on the next link")
+        assert not cluster.leader.server.leader_state.tables.interest._everything.get(mount.attached.volume_id)
+        await until(lambda: state_of(proxy)._proxied._is_behind, "the proxy notices")
+        stuck[0].link.close()
+        assert (await mount.ending())[1] == "no-quorum"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(proxied_sessions, "_LINK_S", 0.0)
+            with pytest.raises(Disconnected, match="not-leader"):
+                await proxy.harness.stranger().attach(cluster.volume, subdir=b"d@s", acknowledges=True, any_node=True)
+    await cluster.mount(proxy, subdir=b"d@s")
+
+
+@contextlib.asynccontextmanager
+async def cut_off(proxy: Node) -> Any:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(state_of(proxy)._proxied, "_leader", lambda: None)
+        uplink_of(proxy).link.close()
+        yield
+    await until(lambda: uplink_of(proxy), "a link")
+
+
+async def test_a_proxy_that_is_cut_off_serves_snapshots_for_a_limited_time(cluster: Site) -> None:
+    await snapshot(cluster)
+    proxy = cluster.followers[0]
+    before = await cluster.mount(proxy, subdir=b"d@s")
+    async with cut_off(proxy):
+        since = await cluster.mount(proxy, subdir=b"d@s")
+        state_of(proxy)._proxied._linked_s -= proxied_sessions.ALONE_S
+        for one in (before, since):
+            assert (await one.ending())[1] == "no-quorum"
+            for again in ({}, {"session": one.attached.session, "secret": one.attached.secret}):
+                with pytest.raises(Disconnected, match="not-leader"):
+                    await proxy.harness.stranger().attach(
+                        cluster.volume, subdir=b"d@s", acknowledges=True, any_node=True, **again
+                    )
+
+
+async def test_reads_that_wait_for_a_link_end_with_their_stream(cluster: Site) -> None:
+    [file] = await snapshot(cluster)
+    proxy = cluster.followers[0]
+    mount = await cluster.mount(proxy, subdir=b"d@s")
+    [lane] = [one.stream.lane for one in state_of(proxy).streams.all_sessions() if one.id == mount.attached.session]
+    async with cut_off(proxy):
+        await mount.send_requests(pb.Request(id=1, getattr=pb.GetAttr(ino=file)))
+        await until(lambda: lane.stream.in_flight, "the read waits")
+        await mount.close()
+        await until(lambda: not lane.held_bytes, "its memory is free")
+
+
+async def test_a_revocation_returns_when_the_proxies_have_applied_it(cluster: Site) -> None:
+    proxy = cluster.followers[0]
+    async with tenant(cluster, proxy, "", b"") as mount, cluster.leader.harness.admin_stub() as stub:
+        with behind(proxy):
+            revoking = asyncio.ensure_future(stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name=cluster.volume)))
+            await until(lambda: revoking.done() or cluster.unfinished, "the revocation")
+            assert not revoking.done()
+        await revoking
+        assert (await mount.ending())[1] == "denied"
+
+
+async def test_a_move_out_of_a_grant_is_answered_when_the_proxies_have_applied_it(cluster: Site) -> None:
+    """The proxy has leases only on the directories that its mounts read, and not on those above."""
+    author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
+    inside, outside = await author.mkdir(b"inside"), await author.mkdir(b"outside")
+    above = await author.mkdir(b"above", inside)
+    root = await author.mkdir(b"root", await author.mkdir(b"moved", above))
+    async with tenant(cluster, proxy, "inside", b"inside/above/moved/root") as mount:
+        ino_of(await mount.read(getattr=pb.GetAttr(ino=root)))
+        with behind(proxy):
+            moving = asyncio.create_task(
+                author.change(rename=pb.Rename(parent=above, name=b"moved", parent2=outside, name2=b"moved"))
+            )
+            await until(lambda: moving.done() or cluster.unfinished, "the move")
+            assert not moving.done()
+        ino_of(await moving)
+        assert (await mount.read(getattr=pb.GetAttr(ino=root))).errno == errno.ENOENT
+
+
+async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limit(cluster: Site, monkeypatch) -> None:
+    await snapshot(cluster, files=3)
+    proxy = cluster.followers[0]
+    monkeypatch.setattr(budgets, "OPEN_MAX", 1)
+    monkeypatch.setattr(open_files, "RESTRICTED_MAX", 2)
+    async with tenant(cluster, proxy, "", b"d@s") as mount:
+        opens = [pb.Open(ino=ino_of(await mount.lookup(b"f%d" % at))) for at in range(3)]
+        ino_of(await mount.read(open=opens[0])), ino_of(await mount.read(open=opens[1]))
+        await until(lambda: state_of(proxy).tables.open_files.is_full(mount.attached.session), "a survey")
+        assert (await mount.read(open=opens[2])).errno == errno.ENFILE
+
+
+async def test_a_large_report_does_not_close_the_link(cluster: Site, monkeypatch) -> None:
+    """The proxy keeps a report for a later frame, which may be large itself."""
+    monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", 1e-9)
+    proxy = cluster.followers[0]
+    mount, before = await cluster.mount(proxy), uplink_of(proxy)
+    await mount.send(pb.ClientFrame(report=b"x"))
+    await mount.send(pb.ClientFrame(report=bytes(CLIENT_FRAME_BYTES_MAX - 6)))
+    large = pb.Request(id=1, seq=1, unlink=pb.Unlink(parent=mount.root, name=bytes(CLIENT_FRAME_BYTES_MAX - 30)))
+    while pb.ClientFrame(requests=[large.SerializeToString()], detach=True).ByteSize() > CLIENT_FRAME_BYTES_MAX:
+        large.unlink.name = large.unlink.name[1:]
+    await mount.send_requests(large, detach=True)
+    assert (await mount.ending())[0] == pb.End.OK
+    assert uplink_of(proxy) is before
+
+
+@pytest.mark.parametrize("towards", ["leader", "proxy"])
+async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: Site, monkeypatch, towards: str) -> None:
+    monkeypatch.setattr(link, "UNSENT_BYTES_MAX", 4 << 20)
+    proxy, value, count = cluster.followers[0], bytes(60_000), 400
+    mount, near = await cluster.mount(proxy), uplink_of(proxy).link
+    [far] = [
+        one
+        for one in cluster.leader.server.leader_state.downlinks.links
+        if one._transport.get_extra_info("peername") == near._transport.get_extra_info("sockname")
+    ]
+    request = pb.Request(statfs=pb.StatFs(ino=mount.root))
+    if towards == "leader":
+        sender, receiver, node = near, far, state_of(proxy)
+        request = pb.Request(getxattr=pb.GetXattr(ino=mount.root, name=b"keel." + value))
+    else:
+        sender, receiver, node = far, near, cluster.leader.server.leader_state
+
+        def answer(query: Any, session: Any, stream: Any, asked: pb.Request) -> None:
+            stream.frame.responses.add(id=asked.id, data=value)
+            stream.account(len(value))
+
+        monkeypatch.setitem(queries.QUERIES, "statfs", answer)
+    [stream] = [one.stream for one in node.streams.all_sessions() if one.id == mount.attached.session]
+    receiver._transport.pause_reading()
+    asking = asyncio.gather(*[mount.ask([pb.Request.FromString(request.SerializeToString())]) for _ in range(count)])
+    await until(
+        lambda: stream.lane.held_bytes > count * len(value) * (1.2 if towards == "leader" else 0.2) or not sender.is_open,
+        "the flood",
+    )
+    assert sender.is_open
+    receiver._transport.resume_reading()
+    await asking
+    await until(lambda: not stream.lane.held_bytes, "its memory is free")
+
+
+async def test_a_mount_that_does_not_read_keeps_no_other_from_attaching_again() -> None:
+    """Its stream has ended, but stays until the connection is cut."""
+    streams = [Outbox(), Outbox()]
+    sessions = SimpleNamespace(_returning={at: SimpleNamespace(stream=one) for at, one in enumerate(streams)}, _local=())
+    for _ in streams:
+        await proxied_sessions.ProxiedSessions._return(sessions, 1)
+    assert all(one.ending for one in streams)
+
+
+async def test_a_mount_that_waits_for_a_lock_attaches_at_once_after_a_failover(cluster: Site, monkeypatch) -> None:
+    """A leader tells only attached sessions of their locks."""
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S_MIN", 0)
+    monkeypatch.setattr(proxied_sessions, "_RETURN_PART", 1e9)
+    proxy = cluster.followers[0]
+    holder, waiter = await cluster.mount(cluster.leader), await cluster.mount(proxy)
+    lock = pb.SetLock(ino=ino_of(await holder.create(b"f")), owner=1, type=fcntl.F_WRLCK, last=9, wait=True)
+    for one in (holder, waiter):
+        assert not (await one.change(set_lock=lock)).errno
+    await waiter.renew()
+    state_of(proxy)._proxied._term = 0  # the next link is to another leader
+    uplink_of(proxy).link.close()
+    with pytest.raises(Disconnected, match="attach-again"):
+        await waiter.until(lambda: False)
+
+
+async def test_a_seq_that_the_link_cannot_carry_is_refused(cluster: Site) -> None:
+    """It would stop the leader."""
+    reader, author = await cluster.mount(cluster.followers[0]), await cluster.mount(cluster.leader)
+    await reader.lookup(b"f")
+    making = pb.Request(seq=1 << 63, create=pb.Create(parent=author.root, name=b"f", mode=0o644))
+    assert (await author.ask([making], acked_seq=(1 << 63) - 1))[0].errno == errno.EINVAL
