@@ -37,7 +37,8 @@ Read = Callable[[ReadTxn], object]
 #: The owner whose reads go first, because every change waits for them.
 LOG: Final = "log"
 THREADS: Final = 16
-#: For so long after a page fault, `is_on` holds.
+#: Each page fault extends `is_on` by so much, up to ON_S from now. Attempts are slow, so a stray fault must not cost a minute.
+ON_PER_FAULT_S: Final = 0.2
 ON_S: Final = 60.0
 _SAMPLE_S: Final = 0.001
 #: Of one Read in a thread. It does not see the state of one index, so the rules that end its loops may not hold.
@@ -120,8 +121,12 @@ class Prefetcher:
         if (now_s := monotonic()) > self._sample_s:
             self._sample_s = now_s + _SAMPLE_S
             if (faults := _faults()) > self._loop_faults:
-                self._loop_faults, self._off_s = faults, now_s + ON_S
+                self._stay_on(faults - self._loop_faults, now_s)
+                self._loop_faults = faults
         return now_s < self._off_s
+
+    def _stay_on(self, faults: int, now_s: float) -> None:
+        self._off_s = min(max(self._off_s, now_s) + faults * ON_PER_FAULT_S, now_s + ON_S)
 
     def faults(self) -> dict[str, int]:
         """Page faults so far, by the thread that has waited. Those of the loop include the program's own pages."""
@@ -169,7 +174,7 @@ class Prefetcher:
         txn.disk.close()
         if (faults := running.result()) and self._sample_s < math.inf:
             self._thread_faults += faults
-            self._off_s = monotonic() + ON_S
+            self._stay_on(faults, monotonic())
         _count_down(batch)
         self._dispatch()
 

@@ -66,6 +66,12 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
     made.goes.set()
 
 
+@pytest.fixture(autouse=True)
+def _stays_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    """However slow the machine is."""
+    monkeypatch.setattr(prefetcher, "ON_PER_FAULT_S", prefetcher.ON_S)
+
+
 @asynccontextmanager
 async def cold(directory: Path) -> AsyncIterator[tuple[Harness, Peer, range]]:
     """Also yields the numbers of the directories. Only the first of them was read."""
@@ -79,6 +85,23 @@ async def cold(directory: Path) -> AsyncIterator[tuple[Harness, Peer, range]]:
         assert not (await peer.lookup(b"f0000000", first)).errno
         await until(lambda: harness.server.resources.prefetcher.is_on, "a page fault is noticed")
         yield harness, peer, range(first, first + DIRECTORIES)
+
+
+@pytest.mark.parametrize(("count", "on_s"), [(1, 0.2), (50, 10), (10_000, 60)])
+def test_a_stray_page_fault_slows_the_node_only_briefly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, on_s: float
+) -> None:
+    monkeypatch.undo()
+    now_s, taken = 100.0, 0
+    monkeypatch.setattr(prefetcher, "monotonic", lambda: now_s)
+    monkeypatch.setattr(prefetcher, "_faults", lambda: taken)
+    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as one:
+        one.start()
+        taken, seen = count, []
+        for after_s in (0, on_s * 0.9, on_s * 1.1):
+            now_s = 100 + after_s
+            seen.append(one.is_on)
+    assert seen == [True, True, False]
 
 
 def test_an_attempt_never_waits_for_the_disk(tmp_path: Path) -> None:
