@@ -6,6 +6,7 @@ object of its own, and the others are inline. The result passes `keelfs fsck`.
 
 from __future__ import annotations
 
+import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count, cycle, islice, repeat
@@ -35,12 +36,16 @@ _REGULAR: Final = stat.S_IFREG >> 12
 _RUN: Final = 2000
 
 
-def fill(data: Path, volume: str, directories: int, files_each: int, *, objects: Path | None = None) -> None:
+def fill(
+    data: Path, volume: str, directories: int, files_each: int, *, objects: Path | None = None, hollow: bool = False
+) -> None:
     """Fill a new volume without encryption. `data`: the directory of a single server that has stopped cleanly. `objects`: the
-    directory of the volume's `file://` store; without it, only the metadata is written. Raises BenchError."""
+    directory of the volume's `file://` store; without it, only the metadata is written. `hollow` saves space: no file is
+    inline, those are empty instead; and objects are links to a few files, so they can be listed but not read.
+    Raises BenchError."""
     store = LmdbStore.open(data / "state", create=False)
     try:
-        tree = _Tree(store, volume, directories, files_each)
+        tree = _Tree(store, volume, directories, files_each, hollow)
         incoming = IncomingFile(data / "state/data.mdb.incoming", Record(store.index, store.digest), MAP_BYTES)
         for pairs in map(iter, tree.merged(dict(store.full_scan()))):
             while run := list(islice(pairs, _RUN)):
@@ -56,8 +61,10 @@ def fill(data: Path, volume: str, directories: int, files_each: int, *, objects:
 class _Tree:
     """The new keys. Inodes, and slices, are numbered in the order of their paths."""
 
-    def __init__(self, txn: ReadTxn, volume: str, directories: int, files_each: int) -> None:
+    def __init__(self, txn: ReadTxn, volume: str, directories: int, files_each: int, hollow: bool) -> None:
         self._txn = txn
+        self._hollow = hollow
+        self._sizes = [0 if hollow and at else len(one) for at, one in enumerate(CONTENTS)]
         self._volume = reads.volume_by_name(txn, volume)
         self._root = reads.getattr(txn, self._volume.root)
         if self._root.next_cookie != FIRST_COOKIE or files_each % _EVERY:
@@ -87,9 +94,14 @@ class _Tree:
 
     def write_objects(self, store: Path) -> None:
         names = VolumeSettings.parse(self._volume.settings_json).objects(self._volume.name)
+        folder = first = ""
         for number in self._slices[::_EVERY]:
             key = names.key(number, 0, len(CONTENTS[0]))
-            (store / key).parent.mkdir(parents=True, exist_ok=True)
+            if self._hollow and os.path.dirname(key) == folder:
+                os.link(first, f"{store}/{key}")
+                continue
+            folder, first = os.path.dirname(key), f"{store}/{key}"
+            (store / folder).mkdir(parents=True, exist_ok=True)
             (store / key).write_bytes(block.encode(CONTENTS[0], names.block(key)))
 
     def _dentries(self, parent: int, files: range, _: range) -> Iterable[Pair]:
@@ -102,21 +114,23 @@ class _Tree:
 
     def _inodes(self, parent: int, files: range, _: range) -> Iterable[Pair]:
         file = self._root._replace(mode=stat.S_IFREG | 0o644, nlink=1, parent=parent, next_cookie=0)
-        values = [codec.encode_inode(file._replace(size=len(one), allocated=len(one))) for one in CONTENTS]
+        values = [codec.encode_inode(file._replace(size=size, allocated=size)) for size in self._sizes]
         return zip(map(keys.inode, files), cycle(values))
 
     def _chunks(self, _: int, files: range, slices: range) -> Iterable[Pair]:
-        for ino, number, size in zip(files, slices, cycle(map(len, CONTENTS))):
-            yield keys.chunk(ino, 0), extents.encode([Extent(0, size, number, 0, size, size < len(CONTENTS[0]))])
+        for ino, number, size in zip(files, slices, cycle(self._sizes)):
+            if size:
+                yield keys.chunk(ino, 0), extents.encode([Extent(0, size, number, 0, size, size < len(CONTENTS[0]))])
 
     def _inline(self, _: int, __: range, slices: range) -> Iterable[Pair]:
-        return zip(map(keys.inline, [number for at, number in enumerate(slices) if at % _EVERY]), repeat(CONTENTS[1]))
+        numbers = [] if self._hollow else [number for at, number in enumerate(slices) if at % _EVERY]
+        return zip(map(keys.inline, numbers), repeat(CONTENTS[1]))
 
     def _of_directories(self) -> Iterator[Pair]:
         root, each, total = self._root, len(self._names), len(self._directories)
         yield keys.inode(root.ino), codec.encode_inode(root._replace(nlink=2 + total, next_cookie=FIRST_COOKIE + total))
         inode = codec.encode_inode(root._replace(parent=root.ino, next_cookie=FIRST_COOKIE + each))
-        account = codec.encode_account(KeptAccount(root.ino, _charged(each), each, 0, None, 0, False))
+        account = codec.encode_account(KeptAccount(root.ino, self._charged(each), each, 0, None, 0, False))
         for at, ino in enumerate(self._directories):
             name, cookie = b"d%07d" % at, FIRST_COOKIE + at
             yield keys.inode(ino), inode
@@ -128,14 +142,13 @@ class _Tree:
         txn, root, files, directories = self._txn, self._root, len(self._files), len(self._directories)
         yield keys.NEXT_INO, codec.encode_counter(self._files.stop)
         yield keys.NEXT_SLICE, codec.encode_counter(self._slices.stop)
-        ledger = quotas.in_use(txn, root.volume)._replace(usage=Usage(_charged(files), files + directories + 1))
+        ledger = quotas.in_use(txn, root.volume)._replace(usage=Usage(self._charged(files), files + directories + 1))
         yield keys.ledger(root.volume), codec.encode_ledger(ledger)
-        below = quotas.of_directory(txn, root.ino)._replace(bytes=_charged(files), files=files, dirs=directories, height=1)
+        below = quotas.of_directory(txn, root.ino)._replace(bytes=self._charged(files), files=files, dirs=directories, height=1)
         yield keys.tree(root.ino), codec.encode_account(below)
         for kind, owner in ((keys.USER, root.uid), (keys.GROUP, root.gid)):
-            held = KeptAccount(0, _charged(files), files, directories + 1, None, 0, False)
+            held = KeptAccount(0, self._charged(files), files, directories + 1, None, 0, False)
             yield keys.owner(root.volume, kind, owner), codec.encode_account(held)
 
-
-def _charged(files: int) -> int:
-    return files // _EVERY * sum([charged(len(one)) for one in CONTENTS])
+    def _charged(self, files: int) -> int:
+        return files // _EVERY * sum(map(charged, self._sizes))

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import errno as _errno
+import math
 import os
 import re
 import socket
@@ -151,8 +152,8 @@ class AdminClient:
         return dict(self._call("BackupSnapshots", request, timeout_s=_LONG_S, reads=True).ages_s)
 
     def run_backup(self, volume: str) -> str:
-        """Let the leader back up a volume; returns the backup as JSON."""
-        return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_S).backup_json)
+        """Let the leader back up a volume; returns the backup as JSON. It has no deadline, for the reasons of `_pieces`."""
+        return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=math.inf).backup_json)
 
     def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
         request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)
@@ -395,6 +396,7 @@ class AdminClient:
     # how calls are made
 
     def _options(self, timeout_s: float | None) -> dict[str, Any]:
+        timeout_s = None if timeout_s == math.inf else timeout_s
         return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": self.metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:

@@ -15,7 +15,6 @@ from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.prefetcher import Prefetcher
-from keelfs.metaserver.store.view import View
 from keelfs.protos.latency import Durations
 from keelfs.raft.membership import Member
 
@@ -26,7 +25,6 @@ class ServerResources:
 
     config: ServerConfig
     store: LayeredStore
-    view: Callable[[], View]
     replicator: NodeReplicator
     pressure: Checkpointer
     prefetcher: Prefetcher

@@ -221,7 +221,6 @@ class Server:
         return ServerResources(
             config=self.config,
             store=self.store,
-            view=self.store.view,
             replicator=self._replicator,
             pressure=self._checkpointer,
             prefetcher=self._prefetcher,

@@ -2155,6 +2155,8 @@ class SlicesInUsePiece(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
+    INO_FIELD_NUMBER: _builtins.int
+    NEXT_INO_FIELD_NUMBER: _builtins.int
     SOURCE_INDEX_FIELD_NUMBER: _builtins.int
     SOURCE_NS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
@@ -2163,6 +2165,10 @@ class SlicesInUsePiece(_message.Message):
     """numbers from here on were not given yet"""
     end: _builtins.bool
     """the last piece: without it the answer is not whole"""
+    ino: _builtins.int
+    """progress: the chunks up to this inode were read,"""
+    next_ino: _builtins.int
+    """and all inodes are below this one"""
     source_index: _builtins.int
     """of a mirror: the source's record that this state is as of, and its time"""
     source_ns: _builtins.int
@@ -2197,12 +2203,14 @@ class SlicesInUsePiece(_message.Message):
         end: _builtins.bool = ...,
         sizes: _abc.Iterable[_builtins.int] | None = ...,
         volumes: _abc.Iterable[_builtins.int] | None = ...,
+        ino: _builtins.int = ...,
+        next_ino: _builtins.int = ...,
         source_index: _builtins.int = ...,
         source_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["doomed", b"doomed", "end", b"end", "index", b"index", "leased", b"leased", "next_slice", b"next_slice", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["doomed", b"doomed", "end", b"end", "index", b"index", "ino", b"ino", "leased", b"leased", "next_ino", b"next_ino", "next_slice", b"next_slice", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,3 +7,8 @@ def turn_off() -> None:
     """A call then costs a quarter less CPU (docs/internals/decisions/0012). Call this before gRPC is imported. A user's own
     setting wins. `import keelfs` does not call it, because a program may use gRPC for its own purposes."""
     os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
+
+
+def ignore_forks() -> None:
+    """Switch off gRPC's fork handlers, which can hang. Call this before the first connection, if children never use it."""
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -62,6 +62,14 @@ def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, i
 
 
 @contextlib.contextmanager
+def count_progress(description: str) -> Iterator[Callable[[int, int], None]]:
+    """The same for anything else."""
+    with progress(description) as bar:
+        task = bar.add_task(description, total=0)
+        yield lambda count, total: bar.update(task, advance=count, total=total)
+
+
+@contextlib.contextmanager
 def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """The same with the rate. `total` is None if it is unknown. Any thread may call the function."""
     bar = progress(description, DownloadColumn(binary_units=True))

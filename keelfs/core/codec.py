@@ -254,6 +254,11 @@ def inode_version(value: bytes) -> int:
     return int.from_bytes(value[at : at + 8])
 
 
+def inode_is_plain(value: bytes) -> bool:
+    """True only if an encoded inode has no attributes, ACLs or flags. Checks nothing."""
+    return len(value) == _INODE_BYTES
+
+
 def inode_parent(value: bytes) -> int:
     """The parent of an encoded inode. Checks nothing."""
     return int.from_bytes(value[_PARENT_AT : _PARENT_AT + 8])

@@ -16,20 +16,20 @@ import re
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import dropwhile, islice, pairwise, starmap, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from keelfs.objects import sharing
 from keelfs.objects.layout import ORIGIN_SHIFT, object_key
-from keelfs.objects.object_store import ObjectInfo, ObjectStore, Unfinished
+from keelfs.objects.object_store import ObjectInfo, ObjectStore, Seekable, Unfinished
 
 _NAME: Final = re.compile(r"(\d{1,20})_(\d{1,10})_(\d{1,10})", re.ASCII)
 _PAGE_BITS: Final = 16
 _BATCH: Final = 1000
 
 
-class Kind(enum.Enum):
+class Kind(enum.StrEnum):
     """The classification of an object, by its name, its age and the metadata."""
 
     LIVE = "live"  # used by a file, or maybe by a file of a volume that was loaded from a dump (sharing.py)
@@ -54,6 +54,10 @@ class SliceSet:
             if page is None:
                 page = pages[number >> _PAGE_BITS] = bytearray(1 << _PAGE_BITS - 3)
             page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] |= 1 << (number & 7)
+
+    def firsts(self) -> list[int]:
+        """Where each group of neighbours begins."""
+        return [page << _PAGE_BITS for page in self._pages]
 
     def __contains__(self, number: int) -> bool:
         page = self._pages.get(number >> _PAGE_BITS)
@@ -85,23 +89,40 @@ class Count(NamedTuple):
     objects: int = 0
     bytes: int = 0
 
-    def plus(self, size: int) -> Count:
-        return Count(self.objects + 1, self.bytes + size)
+
+class Leaked(Protocol):
+    """A list, or a file that stands for one."""
+
+    def append(self, info: ObjectInfo, /) -> None: ...
+
+    def __iter__(self) -> Iterator[ObjectInfo]: ...
+
+    def __len__(self) -> int: ...
 
 
 class Finding(NamedTuple):
     """The objects in the store by kind, the leaked ones, and the names of some unknown ones."""
 
     counts: dict[Kind, Count]
-    leaked: list[ObjectInfo]
+    leaked: Leaked
     unknown: list[str]
 
 
 def joined(findings: Sequence[Finding]) -> Finding:
-    """The findings of several prefixes, as one."""
+    """The counts and unknown names of several prefixes."""
     counts = {kind: Count(*map(sum, zip(*[one.counts[kind] for one in findings], strict=True))) for kind in Kind}
-    unknown = [name for one in findings for name in one.unknown]
-    return Finding(counts, [info for one in findings for info in one.leaked], unknown[:UNKNOWN_SHOWN])
+    return Finding(counts, [], [name for one in findings for name in one.unknown][:UNKNOWN_SHOWN])
+
+
+class Keys(NamedTuple):
+    """The keys above `after`, up to `last`. An empty one is no limit."""
+
+    after: str = ""
+    last: str = ""
+
+
+#: Plain data: the kind, a number of objects, their bytes; for a single object that is reported, also its key and time.
+Tally = tuple[str, int, int, str, float]
 
 
 class Metadata(Protocol):
@@ -128,37 +149,62 @@ def find(
 ) -> Finding:
     """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
     needed = metadata()
-    before_s = now_s() - older_than_s
-    counts = dict.fromkeys(Kind, Count())
-    leaked: list[ObjectInfo] = []
-    unknown: list[str] = []
-    for info, kind in _judged(store, volume, needed):
+    return added_up(survey(store, volume, needed, now_s() - older_than_s, Keys()), [])
+
+
+def divided(volume: str, needed: Needed, parts: int) -> list[Keys]:
+    """At most `parts` ranges that cover all keys. Each has about equally many of the used folders of a million numbers."""
+    own = [first & (1 << ORIGIN_SHIFT) - 1 for first in needed.used.firsts() if first >> ORIGIN_SHIFT == needed.origin]
+    names = sorted({object_key(volume, first, 0, 0).rsplit("/", 2)[0] + "/" for first in own})
+    step = max(-(-len(names) // parts), 1)
+    return list(starmap(Keys, pairwise(["", *names[step::step], ""])))
+
+
+def survey(store: ObjectStore, volume: str, needed: Needed, before_s: float, part: Keys) -> Iterator[Tally]:
+    """Classify the objects in a range. Those that were written after `before_s` are young. Raises ObjectStoreError."""
+    objects, sizes = dict.fromkeys(Kind, 0), dict.fromkeys(Kind, 0)
+    shown = 0
+    for info, kind in _judged(store, volume, needed, part):
         if kind is Kind.LEAKED and info.modified_s > before_s:
             kind = Kind.YOUNG
-        counts[kind] = counts[kind].plus(info.size)
-        if kind is Kind.LEAKED:
-            leaked.append(info)
-        elif kind is Kind.UNKNOWN and len(unknown) < UNKNOWN_SHOWN:
-            unknown.append(info.key)
-    return Finding(counts, leaked, unknown)
-
-
-def _judged(store: ObjectStore, volume: str, needed: Needed) -> Iterator[tuple[ObjectInfo, Kind]]:
-    shared = sharing.last_shared(store, volume)
-    for info in store.list(f"{volume}/"):
-        if sharing.is_note(info.key):
-            continue  # not data: it records who uses the objects
-        slice_id = slice_of(volume, info.key)
-        if slice_id is not None and slice_id <= shared:
-            yield info, Kind.LIVE
+        if kind is Kind.LEAKED or (kind is Kind.UNKNOWN and (shown := shown + 1) <= UNKNOWN_SHOWN):
+            yield kind.value, 1, info.size, info.key, info.modified_s
         else:
-            yield info, Kind.UNKNOWN if slice_id is None else needed.kind(slice_id)
-    if isinstance(store, Unfinished):
+            objects[kind] += 1
+            sizes[kind] += info.size
+    yield from [(kind.value, objects[kind], sizes[kind], "", 0.0) for kind in Kind]
+
+
+def added_up(tallies: Iterable[Tally], leaked: Leaked) -> Finding:
+    """The result of all ranges. `leaked` must be empty."""
+    counts, unknown = dict.fromkeys(Kind, Count()), list[str]()
+    for name, objects, size, key, modified_s in tallies:
+        kind = Kind(name)
+        counts[kind] = Count(counts[kind].objects + objects, counts[kind].bytes + size)
+        if key and kind is Kind.LEAKED:
+            leaked.append(ObjectInfo(key, size, modified_s))
+        elif key:
+            unknown.append(key)
+    return Finding(counts, leaked, unknown[:UNKNOWN_SHOWN])
+
+
+def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iterator[tuple[ObjectInfo, Kind]]:
+    shared = sharing.last_shared(store, volume)
+    if part.after and isinstance(store, Seekable):
+        listed = store.list_after(f"{volume}/", part.after)
+    else:
+        listed = dropwhile(lambda info: info.key <= part.after, store.list(f"{volume}/"))
+    for info in takewhile(lambda info: info.key <= part.last, listed) if part.last else listed:
+        if (slice_id := slice_of(volume, info.key)) is not None:
+            yield info, Kind.LIVE if slice_id <= shared else needed.kind(slice_id)
+        elif not sharing.is_note(info.key):  # a note is not data: it records who uses the objects
+            yield info, Kind.UNKNOWN
+    if not part.after and isinstance(store, Unfinished):
         for info in store.unfinished(f"{volume}/"):
             yield info, Kind.LEAKED
 
 
-def remove(store: ObjectStore, volume: str, leaked: Sequence[ObjectInfo], metadata: Metadata) -> Iterator[Count]:
+def remove(store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Metadata) -> Iterator[Count]:
     """Remove the objects that `find` reported as leaked, in batches. Yields the total so far. The metadata is read again first,
     and objects that it needs after all stay: that would be a bug, but must not lose data. Raises the same as `find`."""
     needed, shared = metadata(), sharing.last_shared(store, volume)

@@ -121,15 +121,18 @@ class LocalDir:
             self._remove_empty(directory)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
+        return self.list_after(prefix, "")
+
+    def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
         if prefix.startswith("/") or ".." in prefix.split("/"):
             raise ValueError(f"not a prefix of keys: {prefix!r}")
         self._require_root()
-        return self._walk("", prefix, unfinished=False)
+        return self._walk("", prefix, after, unfinished=False)
 
     def unfinished(self, prefix: str) -> Iterator[ObjectInfo]:
         """See Unfinished in object_store.py: temporary files."""
         self._require_root()
-        return self._walk("", prefix, unfinished=True)
+        return self._walk("", prefix, "", unfinished=True)
 
     def probe(self, reading: str = "") -> None:
         probe(self, reading)
@@ -245,16 +248,16 @@ class LocalDir:
         finally:
             os.close(fd)
 
-    def _walk(self, directory: str, prefix: str, *, unfinished: bool) -> Iterator[ObjectInfo]:
+    def _walk(self, directory: str, prefix: str, after: str, *, unfinished: bool) -> Iterator[ObjectInfo]:
         """List objects, or temporary files. Files that vanish meanwhile were deleted; no others may be missed."""
         base = f"{directory}/" if directory else ""
         # Sorted with the slash, so that the keys come out in order across directories.
         for name, entry in sorted(self._entries(directory), key=itemgetter(0)):
             key = base + name
             if name.endswith("/"):
-                if key.startswith(prefix) or prefix.startswith(key):
-                    yield from self._walk(key[:-1], prefix, unfinished=unfinished)
-            elif key.startswith(prefix) and name.startswith(_TEMP_PREFIX) is unfinished:
+                if (key.startswith(prefix) or prefix.startswith(key)) and (key > after or after.startswith(key)):
+                    yield from self._walk(key[:-1], prefix, after, unfinished=unfinished)
+            elif key > after and key.startswith(prefix) and name.startswith(_TEMP_PREFIX) is unfinished:
                 info = self._look(key, entry)
                 if info is not None:
                     yield info

@@ -137,6 +137,12 @@ class Unfinished(Protocol):
 
 
 @runtime_checkable
+class Seekable(Protocol):
+    def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
+        """As `list`, for the keys that are greater than `after`."""
+
+
+@runtime_checkable
 class Container(Protocol):
     """Optional interface of stores in a container that must be created first, such as a bucket."""
 

@@ -19,7 +19,7 @@ from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads
 from keelfs.core.cluster import mirror, succession
-from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
@@ -35,7 +35,7 @@ from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
-from keelfs.metaserver.replica import log_format, quota_accounts, slices_in_use
+from keelfs.metaserver.replica import log_format, quota_accounts
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_stores, check_volume_name, encodings_in, fill, store_to_sign_for, without_keys
@@ -65,7 +65,6 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
         super().__init__(resources, leadership, local)
         self._dumps = Dumps(resources)
-        self._viewing = asyncio.Lock()
         self._renewal: asyncio.TimerHandle | None = None
 
     # --- volumes ---
@@ -389,21 +388,10 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         fence = succession.fence(self._txn)
         if fence is not None:
             raise AdminError(errno.EROFS, "replaced", f"{succession.text(fence)}. Look for garbage there")
-        async with self._viewing:  # one at a time: a view keeps pages of the store
-            await self._reported()
-            view = self._resources.view()
-            view.close_when_stalled()
-            try:
-                for volume, held in quarantine.all_quarantines(view):
-                    raise CorruptState(quarantine.text(volume, held))
-                pieces = slices_in_use.pieces(view, copies=request.copies)
-                while (piece := await asyncio.to_thread(next, pieces, None)) is not None:
-                    yield piece
-            except CorruptState as damage:
-                message = f"the metadata is damaged, so unused objects cannot be found: {damage}. Run `keelfs fsck`"
-                raise AdminError(errno.EIO, "damaged", message) from damage
-            finally:
-                view.close()
+        await self._reported()
+        async with contextlib.aclosing(self._dumps.slices_in_use(copies=request.copies)) as pieces:
+            async for piece in pieces:
+                yield piece
 
     @answering
     async def Repair(self, request: raft_pb2.Repair, call: Call) -> admin_pb2.RepairReply:

@@ -1,4 +1,4 @@
-"""The admin calls for dumps: one streams a dump from a separate process, and three load one through the log.
+"""The admin calls that stream a dump, or the slices in use, from a separate process. Three more load a dump through the log.
 
 The client of a load has the file and sends it in batches. Each batch is one log entry, with entries of other clients in
 between. Repeated calls change nothing, so a load can continue after a lost connection, with another leader, or a day later.
@@ -27,7 +27,7 @@ from keelfs.core.model import Volume
 from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
-from keelfs.metaserver.replica import backup_state, log_format
+from keelfs.metaserver.replica import backup_state, log_format, slices_in_use
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
 from keelfs.metaserver.store.view import STALL_S
@@ -46,6 +46,10 @@ NODES_MAX: Final = 1024  # of a batch
 _OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_lost", "backup_last_s", "backup_error")
 
 
+class _Failed(Exception):
+    """With the last line that the process wrote to stderr."""
+
+
 class Dumps:
     """The calls for dumps."""
 
@@ -53,6 +57,7 @@ class Dumps:
         self._resources = resources
         self._txn = resources.store
         self._running = 0
+        self._listing = asyncio.Lock()  # one process at a time
         self._backing_up = asyncio.Lock()
 
     async def dump(
@@ -72,23 +77,50 @@ class Dumps:
         self._running += 1
         try:
             async with self._snapshot(leader_state, volume, top.ino, request.backup) as number:
-                await resources.pressure.checkpoint_now()  # the process reads the state from disk
-                arguments = (str(resources.config.data_dir / "state"), volume.name, request.path.hex(), resources.cluster_id())
                 base = request.base[: wire.PATH_BYTES_MAX].encode().hex()
-                command = (sys.executable, "-P", "-m", "keelfs.metaserver.replica.dumper", *arguments, str(number), base)
-                async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
-                    while data := await process.read(PIECE_BYTES):
-                        stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                arguments = (volume.name, request.path.hex(), resources.cluster_id(), str(number), base)
+                async with contextlib.aclosing(self._output("the dump", "dumper", *arguments)) as output:
+                    async for data in output:
                         yield admin_pb2.DumpPiece(data=data)
-                    said = await process.complaint()
-                    if await process.wait():
-                        raise AdminError(errno.EIO, "dump-failed", f"the dump failed: {said}")
             _log.info("a volume was dumped", volume=volume.name)
-        except TimeoutError as error:
-            message = f"the dump made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the dump goes"
-            raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
+        except _Failed as error:
+            raise AdminError(errno.EIO, "dump-failed", f"the dump failed: {error}") from error
         finally:
             self._running -= 1
+
+    async def slices_in_use(self, *, copies: bool) -> AsyncGenerator[admin_pb2.SlicesInUsePiece, None]:
+        """As of now or a little later. Raises AdminError."""
+        buffer, head = bytearray(), slices_in_use.LENGTH_BYTES
+        output = self._output("the search for used objects", "slices_in_use", *["copies"] * copies)
+        try:
+            async with self._listing, contextlib.aclosing(output):
+                async for data in output:
+                    buffer += data
+                    while len(buffer) >= (end := head + int.from_bytes(buffer[:head])):
+                        yield admin_pb2.SlicesInUsePiece.FromString(bytes(buffer[head:end]))
+                        del buffer[:end]
+        except _Failed as error:
+            if (damage := str(error).removeprefix("CorruptState: ")) == str(error):
+                raise AdminError(errno.EIO, "dump-failed", f"the search for used objects failed: {error}") from error
+            message = f"the metadata is damaged, so unused objects cannot be found: {damage}. Run `keelfs fsck`"
+            raise AdminError(errno.EIO, "damaged", message) from error
+
+    async def _output(self, what: str, module: str, *arguments: str) -> AsyncGenerator[bytes, None]:
+        """What a process of replica/state_reader.py writes. Raises _Failed, and AdminError if it or the client stalls."""
+        await self._resources.pressure.checkpoint_now()  # the process reads the state from disk
+        state = str(self._resources.config.data_dir / "state")
+        command = (sys.executable, "-P", "-m", f"keelfs.metaserver.replica.{module}", state, *arguments)
+        try:
+            async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
+                while data := await process.read(PIECE_BYTES):
+                    stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                    yield data
+                said = await process.complaint()
+                if await process.wait():
+                    raise _Failed(said)
+        except TimeoutError as error:
+            message = f"{what} made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the result goes"
+            raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
     @contextlib.asynccontextmanager
     async def _snapshot(

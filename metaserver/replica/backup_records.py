@@ -13,7 +13,6 @@ from itertools import takewhile
 from typing import Final
 
 from keelfs.core import codec, keys, reads
-from keelfs.core.context import load_known
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
@@ -26,7 +25,10 @@ from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica import backup_state
 from keelfs.protos import dump_frames
-from keelfs.protos.dump_pb2 import End, Header, Record, Records
+from keelfs.protos.dump_pb2 import End, Header, Records
+
+#: The fields of dump_pb2.Record. A tuple is several times as fast.
+_Record = tuple[bytes, bytes | None, bool]
 
 _BATCH_BYTES: Final = 256 << 10
 #: The other keys that snapshots keep follow from these.
@@ -40,15 +42,17 @@ def file_of(txn: ReadTxn, about: Header, snapshot: Snapshot, since: str) -> Iter
     if base is None or not catalog.head(txn, base.volume, catalog.ANYWHERE).untracked < base.version < snapshot.version:
         base, since = None, ""
     about.base, about.root = since, snapshot.directory
-    writer, batch, size, count = dump_frames.FrameWriter(), list[Record](), 0, 1
+    writer, batch, size, count = dump_frames.FrameWriter(), Records(), 0, 1
     yield writer.start(dump_frames.OF_RECORDS) + writer.frame(dump_frames.HEADER, about.SerializeToString())
-    for record in _Walk(txn, snapshot, base).records():
+    add = batch.records.add
+    for key, value, is_prefix in _Walk(txn, snapshot, base).records():
         if size >= _BATCH_BYTES:
-            yield writer.frame(dump_frames.BATCH, Records(records=batch).SerializeToString())
-            batch, size, count = [], 0, count + 1
-        batch.append(record)
-        size += record.ByteSize()
-    yield writer.frame(dump_frames.BATCH, Records(records=batch).SerializeToString())
+            yield writer.frame(dump_frames.BATCH, batch.SerializeToString())
+            batch, size, count = Records(), 0, count + 1
+            add = batch.records.add
+        add(key=key, value=value, is_prefix=is_prefix)
+        size += len(key) + len(value or b"")
+    yield writer.frame(dump_frames.BATCH, batch.SerializeToString())
     used = quotas.of_directory(SnapshotView(txn, snapshot), snapshot.directory)
     if base is not None and not SnapshotView(txn, base).exists():
         raise ValueError(f"backup {since} was deleted while the next one was made")
@@ -68,15 +72,15 @@ class _Walk:
         self._linked: set[int] = set()  # files with several names that are done
         self._has_directory = lru_cache(4096)(self._leads_to_root)
 
-    def records(self) -> Iterator[Record]:
+    def records(self) -> Iterator[_Record]:
         txn, volume = self._txn, self._snapshot.volume
-        yield Record(key=keys.trash(volume), value=txn.get(keys.trash(volume)))
-        yield Record(key=keys.owners(volume), is_prefix=True)
+        yield keys.trash(volume), txn.get(keys.trash(volume)), False
+        yield keys.owners(volume), None, True
         for key, value in txn.scan(keys.owners(volume)):
             if codec.decode_account(value).limits is not None:
-                yield Record(key=key, value=value)
+                yield key, value, False
         if self._base is None:
-            yield from self._whole(load_known(self._view, self._snapshot.directory))
+            yield from self._whole(*self._load(self._snapshot.directory))
             yield from self._entries(self._view.scan(keys.listings(self._snapshot.directory)))
         else:
             before = SnapshotView(txn, self._base)
@@ -98,12 +102,12 @@ class _Walk:
                     if found is not None and found[0] == keys.version(key, number):
                         yield key
 
-    def _change(self, key: bytes, old: Inode) -> Iterator[Record]:
+    def _change(self, key: bytes, old: Inode) -> Iterator[_Record]:
         """The records for a changed key of an inode that the base has as `old`."""
         view, kind, new = self._view, key[:1], self._inode(old.ino)
         if new is None or not self._may_have(new):
             if kind == keys.INODE:
-                yield Record(key=key, value=b"")  # the restore skips entries that lead to an empty inode
+                yield key, b"", False  # the restore skips entries that lead to an empty inode
         elif kind == keys.LISTING and (value := view.get(key)) is not None:
             if keys.number_at(key, 9) < old.next_cookie:
                 yield from self._entries(iter([(key, value)]))
@@ -130,17 +134,17 @@ class _Walk:
             ino = inode.parent
         raise CorruptState(f"directory {ino} is its own ancestor")
 
-    def _entries(self, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[Record]:
+    def _entries(self, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[_Record]:
         """These entries, and everything below them that the base lacks."""
         stack = [entries]
         while stack:
             for key, value in stack[-1]:
-                yield Record(key=key, value=value)
+                yield key, value, False
                 ino = codec.entry_ino(value)
                 if ino in self._linked or self._is_in_base(ino):
                     continue
-                inode = load_known(self._view, ino)
-                yield from self._whole(inode)
+                inode, record = self._load(ino)
+                yield from self._whole(inode, record)
                 if ancestors.has_links(inode):
                     self._linked.add(ino)
                 elif inode.is_dir:
@@ -156,20 +160,30 @@ class _Walk:
             return False
         return any(one[:2] == (base.directory, base.scope) and one.first <= base.number <= one.last for one in found.spans)
 
-    def _whole(self, inode: Inode) -> Iterator[Record]:
+    def _load(self, ino: int) -> tuple[Inode, _Record]:
+        if (value := self._view.get(key := keys.inode(ino))) is None:
+            raise CorruptState(f"inode {ino} is referenced but missing")
+        return codec.decode_inode(ino, value), (key, value, False)
+
+    def _whole(self, inode: Inode, record: _Record) -> Iterator[_Record]:
         """An inode without its entries."""
         view, ino = self._view, inode.ino
-        yield from self._key(keys.inode(ino), codec.encode_inode(inode))
+        if inode.acl or inode.default_acl:
+            yield from self._key(*record[:2])
+        else:
+            yield record
         if self._base is not None:
-            yield Record(key=keys.xattrs(ino), is_prefix=True)
-            yield Record(key=keys.listings(ino) if inode.is_dir else keys.chunks(ino), is_prefix=True)
+            yield keys.xattrs(ino), None, True
+            yield keys.listings(ino) if inode.is_dir else keys.chunks(ino), None, True
         if inode.is_dir or inode.is_symlink:
             yield self._required(keys.tree(ino) if inode.is_dir else keys.symlink(ino))
-        for prefix, is_used in ((keys.xattrs(ino), inode.xattr_bytes), (keys.chunks(ino), inode.allocated)):
-            for key, value in view.scan(prefix) if is_used else ():
+        if inode.xattr_bytes:
+            yield from ((key, value, False) for key, value in view.scan(keys.xattrs(ino)))
+        if inode.allocated:
+            for key, value in view.scan(keys.chunks(ino)):
                 yield from self._key(key, value)
 
-    def _key(self, key: bytes, value: bytes | None) -> Iterator[Record]:
+    def _key(self, key: bytes, value: bytes | None) -> Iterator[_Record]:
         """A key, and the keys that its value refers to."""
         if value is not None and key[:1] == keys.INODE:  # before any pause, after which its ACLs may have other numbers
             inode = codec.decode_inode(keys.number_at(key), value)
@@ -180,10 +194,10 @@ class _Walk:
                     yield self._required(keys.inline(held.slice))
                 for other in (keys.slice_refs(held.slice), keys.digests(held.slice)):
                     if (found := self._view.get(other)) is not None:
-                        yield Record(key=other, value=found)
-        yield Record(key=key, value=value)
+                        yield other, found, False
+        yield key, value, False
 
-    def _required(self, key: bytes) -> Record:
+    def _required(self, key: bytes) -> _Record:
         if (value := self._view.get(key)) is None:
             raise CorruptState(f"key {key.hex()} is referenced but missing")
-        return Record(key=key, value=value)
+        return key, value, False

@@ -6,41 +6,31 @@ index, regardless of later writes. LMDB cannot reuse the pages of that state mea
 state that has it, so its dump renews the transaction after each batch. A dump without a snapshot keeps one transaction.
 
     python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID SNAPSHOT_NUMBER BASE_HEX
-
-Exit status 0 means that the dump is complete. Otherwise one line on stderr gives the reason.
 """
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final
 
-from keelfs.base.exit_codes import ExitCode
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import succession
-from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Ino
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.replica import backup_records, tree_dump
-from keelfs.metaserver.store.errors import StoreError
-from keelfs.metaserver.store.lmdb_store import LmdbStore
-
-_NICER: Final = 5
+from keelfs.metaserver.replica import backup_records, state_reader, tree_dump
 
 
 def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0, base: str = "") -> Iterator[bytes]:
     """The dump of a volume, or of the tree at `path` in it; with `number`, as that snapshot has it. The snapshot is one of the
     volume's root, or of that tree. A backup's snapshot gives its records since the backup `base`.
     Raises FsError, StoreError, CorruptState, ValueError."""
-    store = LmdbStore.open(state, create=False, readonly=True)
+    store = state_reader.opened(state)
     try:
         machine.require_format(store)
         volume = reads.volume_by_name(store, name)
@@ -73,17 +63,9 @@ def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0, 
 def main(argv: Sequence[str]) -> int:
     """Run the dump with the arguments described in the module docstring."""
     state, name, path, cluster_id, number, base = argv
-    os.nice(_NICER)
-    try:
-        with open(1, "wb", buffering=1 << 20) as out:
-            for piece in dump(Path(state), name, bytes.fromhex(path), cluster_id, int(number), bytes.fromhex(base).decode()):
-                out.write(piece)
-    except BrokenPipeError:
-        return ExitCode.FAILURE  # the reader is gone
-    except (FsError, StoreError, CorruptState, ValueError, OSError) as error:
-        print(f"{type(error).__name__}: {error}", file=sys.stderr)
-        return ExitCode.FAILURE
-    return ExitCode.OK
+    return state_reader.main(
+        dump(Path(state), name, bytes.fromhex(path), cluster_id, int(number), bytes.fromhex(base).decode())
+    )
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from keelfs.metaserver.store.page_walk import check_pages
 ENGINE: Final = 0
 
 
-def environment(data: Path, map_bytes: int, readonly: bool) -> lmdb.Environment:
+def environment(data: Path, map_bytes: int, readonly: bool, readahead: bool = False) -> lmdb.Environment:
     """Why each of these settings: docs/internals/decisions/0001-overlay-over-lmdb.md."""
     return lmdb.open(
         str(data.parent),
@@ -29,7 +29,7 @@ def environment(data: Path, map_bytes: int, readonly: bool) -> lmdb.Environment:
         sync=True,
         metasync=True,
         writemap=False,
-        readahead=False,
+        readahead=readahead,
         meminit=True,  # otherwise unused bytes of pages are old heap, which may hold keys and decrypted data
         max_dbs=0,
         mode=0o600,

@@ -82,12 +82,19 @@ class LmdbStore:
 
     @classmethod
     def open(
-        cls, directory: Path, *, map_bytes: int = MAP_BYTES, create: bool = True, readonly: bool = False, verify: bool = False
+        cls,
+        directory: Path,
+        *,
+        map_bytes: int = MAP_BYTES,
+        create: bool = True,
+        readonly: bool = False,
+        verify: bool = False,
+        readahead: bool = False,
     ) -> LmdbStore:
         """Open the store in `directory`. With `create`, an empty one is created if there is none.
 
         A read-only store takes no lock and can read one that a server has open; it sees checkpoints only. `verify` reads every
-        page first. Raises StoreError and its subclasses.
+        page first. `readahead` is for a process that reads most of the state. Raises StoreError and its subclasses.
         """
         if create and not readonly:
             _make_directory(directory)
@@ -95,7 +102,7 @@ class LmdbStore:
             raise StoreMissing(f"no metadata directory at {directory}")
         lock_fd = -1 if readonly else _take_lock(directory / "keelfs.lock")
         try:
-            return cls._open_locked(directory, map_bytes, create, readonly, verify, lock_fd)
+            return cls._open_locked(directory, map_bytes, create, readonly, verify, readahead, lock_fd)
         except BaseException:
             if lock_fd >= 0:
                 os.close(lock_fd)
@@ -103,7 +110,7 @@ class LmdbStore:
 
     @classmethod
     def _open_locked(
-        cls, directory: Path, map_bytes: int, create: bool, readonly: bool, verify: bool, lock_fd: int
+        cls, directory: Path, map_bytes: int, create: bool, readonly: bool, verify: bool, readahead: bool, lock_fd: int
     ) -> LmdbStore:
         data = directory / "data.mdb"
         if not _exists(data):
@@ -117,7 +124,7 @@ class LmdbStore:
                 _incoming(data).unlink(missing_ok=True)
         with translated(data):
             map_bytes = _map_for(map_bytes, data.stat().st_size)
-            env = data_file.environment(data, map_bytes, readonly)
+            env = data_file.environment(data, map_bytes, readonly, readahead)
         try:
             data_file.check_size(data, env, readonly, verify)
             with translated(data):

@@ -12,7 +12,7 @@ from memory_store import MemoryStore
 
 from keelfs.objects.layout import ObjectNames
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectMissing, ObjectStore
+from keelfs.objects.object_store import ObjectMissing, ObjectStore, Seekable
 from keelfs.objects.stores import open_store
 from keelfs.objects.tiered_store import Tier, TieredStore
 from tests.clouds.emulators import EMULATED
@@ -129,6 +129,9 @@ def test_list_in_key_order(store: ObjectStore) -> None:
     assert [info.key for info in store.list("a/b")] == [key for key in present if key.startswith("a/b")]
     assert [info.size for info in store.list("b/a/")] == [5]
     assert list(store.list("zzz")) == []
+    if isinstance(store, Seekable):
+        assert [info.key for info in store.list_after("a/", "a/b-c")] == ["a/b/c", "a/b0"]
+        assert [info.key for info in store.list_after("", "b/a/")] == ["b/a/z", "b/a1"]
 
 
 def test_probe_leaves_nothing(store: ObjectStore) -> None:

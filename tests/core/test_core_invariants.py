@@ -114,7 +114,7 @@ DAMAGE = {
     6: [change(3, parent=4), change(3, parent=3), change(2, parent=3)],
     7: [change(4, parent=3), drop(keys.link(4, 2)), put(keys.link(5, 2), codec.encode_names(1, 0)), change(5, parent=3)],
     8: [drop(keys.orphan(6)), put(keys.orphan(5), b"\x01"), put(keys.orphan(99), b"\x01"), change(6, parent=2)],
-    9: [change(3, next_cookie=3)],
+    9: [change(3, next_cookie=3), put(keys.dentry(3, b"f"), codec.encode_dentry(4, 8, 2))],
     10: [change(4, allocated=14), drop(keys.chunk(4, 0))],
     11: [
         change(4, size=14),

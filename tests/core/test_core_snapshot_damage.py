@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
 from test_core_snapshot_machine import Run
 
@@ -63,7 +60,6 @@ def test_gc_and_copies_of_the_store_get_the_slices_that_only_snapshots_keep() ->
         live = {one.slice for _, chunk in txn.scan(keys.CHUNK) for one in extents.slices(chunk)}
         if only_saved := {one.slice for chunk in saved for one in extents.slices(chunk) if not one.inline} - live:
             break
-    view: Any = SimpleNamespace(get=txn.get, scan=txn.scan, index=1)
-    (piece,) = slices_in_use.pieces(view, copies=True)
+    (piece,) = slices_in_use.pieces(txn, 1, copies=True)
     assert only_saved
     assert {(number, run.world.volume) for number in only_saved} <= {*zip(piece.used, piece.volumes, strict=True)}

@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs.admin.stores.garbage import needed
+from keelfs.admin.stores.garbage import find, needed
 from keelfs.base.errors import ClientError
+from keelfs.base.forked import Processes
 from keelfs.objects import garbage, sharing
 from keelfs.objects.garbage import Kind, Needed, SliceSet, slice_of
 from keelfs.objects.layout import object_key
@@ -142,3 +143,19 @@ def test_shared_data_of_a_loaded_volume_is_no_garbage(tmp_path: Path) -> None:
     assert [info.key for info in found.leaked] == [object_key("v", 3, 0, 1)]
     sharing.declare(store, "v", "cd", 3)  # between the look and the removal
     assert list(garbage.remove(store, "v", found.leaked, metadata)) == []
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_ranges_of_keys_find_what_one_listing_finds(tmp_path: Path, processes: int) -> None:
+    store, used = LocalDir(tmp_path / "objects"), [1, 1_100_000, 2_100_000, 10_100_000]
+    state = Needed(SliceSet(used), SliceSet(), [], 1 << 40)
+    leaked = sorted(object_key("v", number, 0, 1) for number in (2, 1_000_000, 3_000_000, 10_999_999, 11_000_000))
+    unknown = ["v/a", "v/chunks/1.x", "v/chunks/1/x", "v/chunks/10x", "v/z"]
+    for key in (*leaked, *unknown, *[object_key("v", number, 0, 1) for number in used]):
+        store.put(key, [b"x"])
+    assert [len(garbage.divided("v", state, most)) for most in (1, 3, 9)] == [1, 2, 4]
+    with open(tmp_path / "leaked", "w+") as file:
+        found = find(store.url, "v", state, 1e12, Processes(processes), file)
+        assert ([info.key for info in found.leaked], len(found.leaked), found.unknown) == (leaked, 5, unknown)
+        assert found.counts == garbage.find(store, "v", lambda: state, 0, lambda: 1e12).counts
+        assert list(garbage.remove(store, "v", found.leaked, lambda: state)) == [garbage.Count(5, 5)]

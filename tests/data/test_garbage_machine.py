@@ -7,8 +7,6 @@ returned; they share, cut, overwrite and compact. After each step every slice nu
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -28,17 +26,6 @@ FILES = 3
 WHICH = st.integers(0, FILES - 1)
 CLIENT = st.integers(0, 2)
 AT = st.integers(0, 8)
-
-
-class _View:
-    """What slices_in_use.py asks of a store's view."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self.index = world.index
-
-    def scan(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._world.txn.scan(prefix)
 
 
 class Garbage(RuleBasedStateMachine):
@@ -112,7 +99,7 @@ class Garbage(RuleBasedStateMachine):
         self.send(2, e.FinishDeletes(tuple(one.slice for one in reads.doomed(self.world.txn))))
 
     def judge(self) -> Needed:
-        return needed(slices_in_use.pieces(_View(self.world)))  # type: ignore[arg-type]
+        return needed(slices_in_use.pieces(self.world.txn, self.world.index))
 
     @invariant()
     def garbage_stays_garbage(self) -> None:

@@ -240,6 +240,23 @@ def test_a_slow_backup_fails_if_another_process_has_deleted_its_snapshot(
     assert set(cluster.snapshots) == backups.names(store, "v") == links(store)
 
 
+def test_a_backup_keeps_its_snapshot_and_its_parts_for_as_long_as_it_writes(store: LocalDir, tmp_path: Path) -> None:
+    cluster, slow = WithSnapshots(store), backups.new_name(1.5 * HOUR)
+    assert not cluster.round_at(1)
+    cluster.snapshots[slow] = 1.5 * HOUR
+    for part in ("r0", "r1"):
+        store.put(f"_backups/v/{slow}/{part}", [b"part"])
+    first, last = sorted(tmp_path.rglob(f"{slow}/r*"))
+    os.utime(first, (0, 0))
+    assert not cluster.round_at(30)
+    assert slow in cluster.snapshots
+    assert first.exists()
+    os.utime(last, (0, 0))
+    assert not cluster.round_at(31)
+    assert slow not in cluster.snapshots
+    assert not first.exists()
+
+
 def test_a_description_that_is_misread_once_keeps_its_chain(store: LocalDir) -> None:
     cluster = WithSnapshots(store)
     assert not any(cluster.round_at(hour) for hour in (1, 2, 3))

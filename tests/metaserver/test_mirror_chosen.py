@@ -70,7 +70,7 @@ class Site:
     def listed(self) -> set[int]:
         """What a full scan copies."""
         view: Any = SimpleNamespace(get=self.world.txn.get, scan=self.world.txn.scan, index=self.world.index)
-        found = pieces(view, copies=True)
+        found = pieces(view, view.index, copies=True)
         return {one for piece in found for one, volume in zip(piece.used, piece.volumes, strict=True) if volume}
 
     def below(self, top: Any) -> set[int]:

@@ -16,7 +16,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -26,6 +26,7 @@ from keelfs.admin.backup.backups import Backup
 from keelfs.admin.stores.store_owner import claim, owned_prefixes
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.base.forked import Progress, silent
 from keelfs.base.log import get_logger
 from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStore
@@ -38,7 +39,7 @@ INTERVAL_DEFAULT_S: Final = 3600
 COUNT_DEFAULT: Final = 24
 #: The first check comes early, so that the operator sees missing credentials soon.
 FIRST_S: Final = 30.0
-#: A younger snapshot may belong to a backup that is being written. A slower backup fails if it loses its snapshot.
+#: A backup is being written until it has stored no part for this long. Then it may lose its snapshot, and fail.
 UNDER_WAY_S: Final = 7200.0
 #: A snapshot that is older than all backups in the store stays this long. Its backup may be in an earlier store, or on a disk
 #: that is not mounted at the moment.
@@ -56,7 +57,9 @@ class Done(NamedTuple):
     error: str
 
 
-def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(), due_only: bool) -> Iterator[Done]:
+def run(
+    client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(), due_only: bool, progress: Progress = silent
+) -> Iterator[Done]:
     """Back up all volumes, or those in `names`; with `due_only` only those whose last backup is old enough. The result is saved
     with the volume, so that every node can report it."""
     volumes = [client.volume(name) for name in names] or client.volumes()
@@ -73,7 +76,8 @@ def run(client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(
         if due_only and last_s and _is_recent(last_s, now_s, interval_s):
             continue
         try:
-            done = _back_up(client, volume, now_s, interval_s if due_only else 0)
+            with progress(f"backing up {volume.name}") as advance:
+                done = _back_up(client, volume, now_s, interval_s if due_only else 0, advance)
         except (ClientError, ValueError) as error:
             done = Done(volume.name, None, 0, str(error))
         _save_result(client, fields, done, now_s)
@@ -131,7 +135,9 @@ def _adopted(volume: admin_pb2.Volume) -> list[str]:
     return [prefix for prefix in owned_prefixes(volume) if prefix != _prefix(volume)]
 
 
-def _back_up(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float) -> Done:
+def _back_up(
+    client: AdminClient, volume: admin_pb2.Volume, now_s: float, interval_s: float, advance: Callable[[int, int], None]
+) -> Done:
     """Back up one volume, unless its store has a backup that is younger than the interval. For a volume without a backup, this
     check also shows early that the store cannot be reached."""
     if interval_s and volume.HasField("quarantine"):
@@ -143,7 +149,7 @@ def _back_up(client: AdminClient, volume: admin_pb2.Volume, now_s: float, interv
                 return Done(volume.name, None, 0, "")
         try:
             base, damage = _base(volume, store, prefix)
-            made = _save(client, volume, store, prefix, now_s, base)
+            made = _save(client, volume, store, prefix, now_s, base, advance)
         except ClientError:
             with suppress(ClientError):  # a lower count must free space also when a disk is too full for a new backup
                 _prune(client, volume, store, prefix)
@@ -188,14 +194,25 @@ def _store_of(client: AdminClient, volume: admin_pb2.Volume) -> Iterator[tuple[O
 
 
 def _save(
-    client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str, now_s: float, base: Backup | None
+    client: AdminClient,
+    volume: admin_pb2.Volume,
+    store: ObjectStore,
+    prefix: str,
+    now_s: float,
+    base: Backup | None,
+    advance: Callable[[int, int], None],
 ) -> Backup:
+    def dump(*backup: str) -> Iterator[bytes]:
+        for piece in client.dump(volume.name, b"", *backup):
+            advance(len(piece), 0)
+            yield piece
+
     if not volume.can_snapshot:
-        return backups.save(store, prefix, client.dump(volume.name, b""), now_s)
+        return backups.save(store, prefix, dump(), now_s)
     name = backups.new_name(now_s)
     try:
         client.backup_snapshots(volume.name, create=[name])
-        made = backups.save(store, prefix, client.dump(volume.name, b"", name, base.name if base else ""), now_s, name, base)
+        made = backups.save(store, prefix, dump(name, base.name if base else ""), now_s, name, base)
         if name not in client.backup_snapshots(volume.name):
             backups.remove(store, prefix, [made])
             raise ClientError(f"backup {name} took so long that it lost its snapshot to another backup command; try again")
@@ -211,7 +228,12 @@ def _release(client: AdminClient, volume: str, store: ObjectStore, prefix: str, 
     ages_s = client.backup_snapshots(volume)
     complete = backups.names(store, prefix)
     oldest_s = max([age_s for name, age_s in ages_s.items() if name in complete], default=0.0)
-    settled = {name for name, age_s in ages_s.items() if UNDER_WAY_S < age_s < oldest_s or age_s > UNSEEN_S or name in ended}
+    old = {name for name, age_s in ages_s.items() if UNDER_WAY_S < age_s < oldest_s}
+    if old - complete:
+        written_s = backups.written_s(store, prefix)
+        recent_s = max(written_s.values(), default=0.0) - UNDER_WAY_S  # by the store's own clock
+        old -= {name for name, then_s in written_s.items() if then_s > recent_s}
+    settled = old | {name for name, age_s in ages_s.items() if age_s > UNSEEN_S or name in ended}
     if unused := settled - complete:
         client.backup_snapshots(volume, delete=sorted(unused))
 

@@ -8,7 +8,7 @@
 
 A *full* backup has all records, an *increment* those that have changed since the backup before. A backup's *chain* lists the
 *links* that a restore needs: a full backup, and the increments up to its own. Removing a backup removes `complete`. Its parts
-stay while a chain lists them. Other parts without `complete` are being written or were abandoned, and are removed after a day.
+stay while a chain lists them. Other parts without `complete` are being written, and are removed after a day without a new one.
 """
 
 from __future__ import annotations
@@ -170,6 +170,12 @@ def names(store: ObjectStore, prefix: str) -> set[str]:
     return {match[2] for match in matches if match is not None and match[3] == _COMPLETE}
 
 
+def written_s(store: ObjectStore, prefix: str) -> dict[str, float]:
+    """When each backup of a volume, complete or not, was last written to, by the store's clock. Raises ObjectStoreError."""
+    infos = sorted(store.list(f"{FOLDER}/{prefix}/"), key=lambda info: info.modified_s)
+    return {match[2]: info.modified_s for info in infos if (match := _KEY.fullmatch(info.key))}
+
+
 def _decoded(raw: bytes) -> Backup | None:
     """None for a description that is damaged, or from a newer release. Such a backup is neither used nor deleted."""
     try:
@@ -223,9 +229,10 @@ def remove(store: ObjectStore, prefix: str, old: list[Backup]) -> None:
     unread = max(complete - {one.name for one in kept}, default="")  # its chain may have any earlier link
     needed |= {match[2] for _, match in infos if match[2] < unread and match[3].startswith("r")}
     ended = {link.name for one in old for link in one.chain or [one]}
-    abandoned_s = max([info.modified_s for info, _ in infos], default=0.0) - ABANDONED_S  # by the store's own clock
+    last_s = written_s(store, prefix)
+    abandoned_s = max(last_s.values(), default=0.0) - ABANDONED_S
     unused = [(info, match[2]) for info, match in infos if match[2] not in needed]
-    store.delete([info.key for info, name in unused if name in ended or info.modified_s < abandoned_s])
+    store.delete([info.key for info, name in unused if name in ended or last_s.get(name, abandoned_s) < abandoned_s])
 
 
 class _Spool:

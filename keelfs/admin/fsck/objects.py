@@ -41,8 +41,9 @@ class Fault(NamedTuple):
     text: str
 
 
-def listed(store: ObjectStore, table: SliceTable, findings: Findings) -> Iterator[Fault]:
-    """Compare the store's listing with the table. Raises ObjectStoreError."""
+def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: Callable[[int, int], None]) -> Iterator[Fault]:
+    """Compare the store's listing with the table. `advance` is called with bytes. Raises ObjectStoreError."""
+    total, shown = sum(table.size), findings.object_bytes
     places = table.names.prefixes()
     for origin, info in ((origin, info) for origin, prefix in places for info in store.list(f"{prefix}/chunks/")):
         match = _NAME.fullmatch(info.key)
@@ -55,8 +56,11 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings) -> Iterato
         table.seen[row] += 1
         findings.objects += 1
         findings.object_bytes += info.size
-        if info.size == block.REFERENCE_BYTES:
-            table.references.setdefault(row, index)
+        if not findings.objects % 1024:
+            advance(findings.object_bytes - shown, total)
+            shown = findings.object_bytes
+        if info.size == block.REFERENCE_BYTES and not table.reference[row]:
+            table.reference[row] = 1 + index
         if not block.is_length(info.size, size, compressed=table.names.compressed):
             text = (
                 f"object {info.key} has {info.size} bytes, not {block.object_bytes(size)} (before compression and encryption)"

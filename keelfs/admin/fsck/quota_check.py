@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from keelfs.admin.fsck.source import LiveCluster
+from keelfs.admin.fsck.temporary_files import TemporaryFiles
 from keelfs.admin_client import AdminClient, admin
+from keelfs.base.forked import Processes
 from keelfs.core import keys
 from keelfs.core.invariants import State, accounts, volumes
 
@@ -35,7 +37,7 @@ def recount(client: AdminClient, advance: Callable[[int, int], None] = lambda co
     """Recount all accounts of a cluster. `advance` is called with the received and the total number of bytes. Raises
     ClientError."""
     with LiveCluster(client, admin).view(advance) as view:
-        state = State(view.txn)
+        state = State(view.txn, TemporaryFiles(Processes()))
         found = [*accounts.check(state), *(one for one in volumes.check(state) if one.number == _LEDGERS)]
         count = sum(state.count[prefix] for prefix in (keys.TREE, keys.OWNER, keys.LEDGER))
         return Recount(view.index, count, tuple(map(str, found)))

@@ -19,10 +19,10 @@ _BATCH: Final = 1024
 
 
 def followed(settings: VolumeSettings, table: SliceTable, findings: Findings) -> Iterator[Fault]:
-    """The faults of the table's `references`. A source that does not answer is trouble, and no fault."""
-    if not table.references:
+    """The faults of the table's references. A source that does not answer is trouble, and no fault."""
+    if not any(table.reference):
         return
-    waiting, count = iter(table.references.items()), 0
+    waiting, count = ((row, index - 1) for row, index in enumerate(table.reference) if index), 0
     with closing(VolumeStore(settings)) as store, ThreadPoolExecutor(THREADS, "fsck") as pool:
         try:
             while batch := list(islice(waiting, _BATCH)):

@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -19,16 +19,17 @@ from keelfs.admin.fsck import cached_blocks, objects, references
 from keelfs.admin.fsck.elsewhere import Elsewhere
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.objects import Fault
-from keelfs.admin.fsck.slice_table import SliceTable
+from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
 from keelfs.admin.fsck.source import MovedOn, Source, View
+from keelfs.admin.fsck.temporary_files import TemporaryFiles
 from keelfs.base.errors import ClientError
+from keelfs.base.forked import Processes, Progress
 from keelfs.client.data.keyring import Keyring
-from keelfs.core import codec, keys, reads
+from keelfs.core import keys, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.invariants import State, Violation, violations
-from keelfs.core.invariants.contents import held_slices, uses
 from keelfs.core.model import Volume
 from keelfs.core.repair.plan import Plan, plan
 from keelfs.core.repair.steps import steps
@@ -38,9 +39,9 @@ from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 
-Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
-
 TRIES: Final = 8
+#: Of one volume's objects. Each takes memory, and a wrong store has as many as there are files.
+FAULTS_MAX: Final = 500_000
 _PATHS_MAX: Final = 4
 
 
@@ -53,6 +54,7 @@ class FsckOptions:
     repair: bool = False  # plan the repairs
     carry_out: bool = False  # and make them
     keys: KeySource | None = None  # for `deep`
+    processes: Processes = field(default_factory=Processes)
 
 
 def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -60,7 +62,7 @@ def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[
     findings = Findings()
     for attempt in range(TRIES):
         with progress("reading the metadata") as advance, source.view(advance) as view:
-            state = State(view.txn)
+            state = State(view.txn, TemporaryFiles(options.processes))
             found = _look(view, state, options, findings, first=not attempt)
             if not (options.carry_out and found.changes):
                 _check_objects(source, state, options, findings, progress)
@@ -80,19 +82,20 @@ def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[
 def _look(view: View, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> Plan:
     """Check the metadata and, with `repair`, plan the repairs. Always covers all volumes, because a repair does; problems of
     volumes that were not selected are remarks."""
-    broken = list(violations(state))
-    mine = [one for one in broken if _concerns(state, one, options.volume)]
-    found = Plan(mine, [], [], [], [])
-    if mine and options.repair:
-        found = plan(view.txn)._replace(found=mine)
-    if len(broken) > len(mine):
-        findings.remarks.append(f"other volumes have {len(broken) - len(mine)} errors; run fsck without a volume to check all")
+    findings.left, others = Counter(), 0
+    for one in violations(state):  # there may be as many as files
+        if not _concerns(state, one, options.volume):
+            others += 1
+            continue
+        findings.left[f"I{one.number}"] += 1
+        if first:
+            findings.add(f"I{one.number}", one.text)
+    findings.found.sort(key=lambda one: int(one.number[1:]))
+    found = plan(view.txn, state.workspace) if findings.left and options.repair else Plan([], [], [], [], [])
+    if others:
+        findings.remarks.append(f"other volumes have {others} errors; run fsck without a volume to check all")
     findings.index = view.index
     findings.planned = len(found.changes)
-    findings.left = Counter(f"I{one.number}" for one in found.found)
-    if first:
-        for one in sorted(found.found, key=lambda violation: violation.number):
-            findings.add(f"I{one.number}", one.text)
     for text in found.losses:
         if text not in findings.losses:
             findings.losses.append(text)
@@ -121,27 +124,12 @@ def _check_objects(source: Source, state: State, options: FsckOptions, findings:
     if not source.is_current:
         findings.remarks.append("the objects were not checked: this node may lack later changes of its cluster")
         return
-    tables = _tables(state, volumes)
+    slices = slices_in_objects(state)
     for volume in volumes:
         try:
-            _check_volume(source, state, volume, tables[volume.id], options, findings, progress)
+            _check_volume(source, state, volume, SliceTable(state, volume, slices), options, findings, progress)
         except (ObjectStoreError, KeyUnusable, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
-
-
-def _tables(state: State, volumes: Iterable[Volume]) -> dict[int, SliceTable]:
-    """The slices of each volume that are in objects."""
-    settings = {one: VolumeSettings.parse(one.settings_json) for one in volumes}
-    tables = {one.id: SliceTable(found.objects(one.name), found.block_bytes) for one, found in settings.items()}
-    for key, value in state.pairs(keys.DOOMED):
-        if (doomed := codec.decode_doomed(value)).volume in tables:
-            tables[doomed.volume].doomed.add(keys.number_at(key))
-    for use in uses(held_slices(state)):
-        row = state.inodes.find(use.ino)
-        table = tables.get(state.inodes.volume[row]) if row >= 0 else None
-        if table is not None and not use.inline:
-            table.add(use.slice, use.size)
-    return tables
 
 
 def _check_volume(
@@ -158,14 +146,22 @@ def _check_volume(
     if settings.mirror_store:
         first, second = settings.mirror_store, settings.store_url
     with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
-        faults = [fault for fault in objects.listed(store, table, findings) if not other.has(fault)]
-        faults += references.followed(settings, table, findings)
+        faults: list[Fault] = []
+
+        def take(found: Iterable[Fault]) -> None:
+            faults.extend(islice(found, FAULTS_MAX - len(faults)))
+
+        with progress(f"listing the objects of {volume.name}") as advance:
+            take(fault for fault in objects.listed(store, table, findings, advance) if not other.has(fault))
+        take(references.followed(settings, table, findings))
         if options.deep:
             verify = _verifier(volume.name, settings, options.keys, findings)
             known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
             with progress(f"reading the objects of {volume.name}") as advance:
                 why_bad = partial(other.why_bad, store, verify)
-                faults += objects.read(why_bad, table, partial(_digests, state), known, findings, advance)
+                take(objects.read(why_bad, table, partial(_digests, state), known, findings, advance))
+        if len(faults) == FAULTS_MAX:
+            findings.trouble.append(f"the check of volume {volume.name!r} ended after {FAULTS_MAX} missing or damaged objects")
         if other.found:
             findings.remarks.append(f"{other.found} objects of volume {volume.name} are intact only in {second}")
         if other.trouble:

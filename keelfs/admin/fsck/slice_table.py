@@ -1,34 +1,59 @@
-"""The slices of one volume that are in objects: 16 bytes each, found by number. Filled in ascending order."""
+"""The slices of one volume that are in objects: 20 bytes each in the workspace, found by number."""
 
 from __future__ import annotations
 
-from array import array
 from bisect import bisect_left
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from functools import partial
+from itertools import chain
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from keelfs.core import codec, keys
+from keelfs.core.data import extents
+from keelfs.core.invariants.inode_table import NOWHERE
+from keelfs.core.invariants.sorting import Sorted
+from keelfs.core.invariants.state import Part, State
+from keelfs.core.model import Volume
+from keelfs.objects.garbage import SliceSet
+from keelfs.objects.volume_settings import VolumeSettings
 
-    from keelfs.objects.layout import ObjectNames
+
+def slices_in_objects(state: State) -> Sorted:
+    """A record for each owner of such a slice: volume, slice and size."""
+    found = Sorted(state.workspace, 16)
+    state.run("finding objects", partial(_add_slices, state, found), state.parts)
+    return found
+
+
+def _add_slices(state: State, found: Sorted, part: Part) -> None:
+    with found.adding() as add:
+        for key, value in chain(state.pairs(keys.CHUNK, part.numbers), state.saved_chunks(part.numbers)):
+            if (held := extents.in_objects(value)) and (row := state.inodes.find(keys.number_at(key))) != NOWHERE:
+                for number, size in held:
+                    add(state.inodes.volume[row] << 96 | number << 32 | size)
 
 
 class SliceTable:
-    def __init__(self, names: ObjectNames, block_bytes: int) -> None:
-        self.names = names
-        self.block_bytes = block_bytes
-        self.number = array("Q")
-        self.size = array("I")
-        self.seen = array("I")  # blocks that the store has
-        self.doomed: set[int] = set()  # slices in the delete queue
-        self.references: dict[int, int] = {}  # row -> one of its blocks whose object has the length of a reference
+    def __init__(self, state: State, volume: Volume, slices: Sorted) -> None:
+        """`slices`: from `slices_in_objects`. Raises ValueError if the volume's settings are invalid."""
+        settings, column = VolumeSettings.parse(volume.settings_json), state.workspace.column
+        self.names = settings.objects(volume.name)
+        self.block_bytes = settings.block_bytes
+        bounds = volume.id << 96, volume.id + 1 << 96
+        most, rows = slices.count(*bounds), 0
+        numbers, sizes = column("Q", most), column("I", most)
+        for record in slices.between(*bounds):
+            number, size = divmod(record - bounds[0], 1 << 32)
+            if not rows or numbers[rows - 1] != number:
+                numbers[rows], sizes[rows] = number, size
+                rows += 1
+        self.number, self.size = numbers[:rows], sizes[:rows]
+        self.seen = column("I", rows)  # blocks that the store has
+        self.reference = column("I", rows)  # 1 + the index of a block whose object has the length of a reference, or 0
+        queue = state.pairs(keys.DOOMED)
+        self.doomed = SliceSet(keys.number_at(key) for key, value in queue if codec.decode_doomed(value).volume == volume.id)
 
     def __len__(self) -> int:
         return len(self.number)
-
-    def add(self, number: int, size: int) -> None:
-        self.number.append(number)
-        self.size.append(size)
-        self.seen.append(0)
 
     def find(self, number: int) -> int:
         """The slice's row; -1 if no file contains the slice."""

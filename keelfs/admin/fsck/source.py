@@ -31,6 +31,7 @@ from keelfs.metaserver.replica import log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protos import raft_pb2
 from keelfs.raft.local import LocalOptions, LocalReplicator
 from keelfs.raft.log.wal import WalOptions
@@ -96,7 +97,7 @@ class LiveCluster:
             download(self._client.save_image(), file, advance=advance)
             index = install_image(file, Path(made))
             file.unlink()
-            store = LayeredStore.open(Path(made) / STATE_NAME, create=False)
+            store = LmdbStore.open(Path(made) / STATE_NAME, create=False, readahead=True)
             try:
                 yield View(store, index)
             finally:
@@ -167,7 +168,7 @@ class StoppedNode:
         self._replicator: LocalReplicator | None = None
         try:
             with explained(directory):
-                self._store = LayeredStore.open(directory / STATE_NAME, create=False)
+                self._store = LayeredStore(LmdbStore.open(directory / STATE_NAME, create=False, readahead=True))
                 self._open.callback(self._store.close)
                 if self.is_current:
                     options = LocalOptions(wal=WalOptions(segment_bytes=_SEGMENT_BYTES))

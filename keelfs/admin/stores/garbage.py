@@ -1,17 +1,26 @@
-"""What garbage collection needs of the metadata, fetched from a node and checked to be whole."""
+"""`keelfs gc`: what it needs of the metadata, checked to be whole, and the listing of a store by several processes."""
 
 from __future__ import annotations
 
+import json
+from contextlib import closing
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
-from keelfs.objects.garbage import Needed, SliceSet
+from keelfs.objects import garbage
+from keelfs.objects.garbage import Finding, Keys, Needed, SliceSet, Tally
+from keelfs.objects.object_store import ObjectInfo, store_errors
+from keelfs.objects.stores import open_store
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
+    from keelfs.base.forked import Processes
     from keelfs.protos import admin_pb2
+
+FAILED: Final = ("garbage collection ended early", "Run it again to continue.")
+_PARTS_MAX: Final = 256
 
 
 def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
@@ -30,3 +39,35 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
     if state is None or not ended:
         raise ClientError("the server's answer ended early; nothing was removed. Try again")
     return Needed(used, doomed, sorted(leased), state[1])
+
+
+def find(url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str]) -> Finding:
+    """As garbage.find, for the store at `url`, which this process must not have used yet. The empty `file` gets the leaked
+    objects. Raises ClientError, OSError."""
+
+    def survey(part: Keys) -> Iterator[Tally]:
+        with store_errors(*FAILED), closing(open_store(url)) as store:
+            yield from garbage.survey(store, prefix, metadata, before_s, part)
+
+    can_seek = not url.startswith("az:")  # there, each range would be listed from the first key on
+    parts = garbage.divided(prefix, metadata, _PARTS_MAX if can_seek else 1)
+    return garbage.added_up(processes.map("listing", survey, parts), _LeakedFile(file))
+
+
+class _LeakedFile:
+    """Implements garbage.Leaked. Append all objects first."""
+
+    def __init__(self, file: IO[str]) -> None:
+        self._file = file
+        self._count = 0
+
+    def append(self, info: ObjectInfo, /) -> None:
+        self._file.write(json.dumps(info) + "\n")
+        self._count += 1
+
+    def __iter__(self) -> Iterator[ObjectInfo]:
+        self._file.seek(0)
+        return (ObjectInfo(*json.loads(line)) for line in self._file)
+
+    def __len__(self) -> int:
+        return self._count

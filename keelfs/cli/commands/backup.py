@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import asdict
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -62,7 +63,8 @@ def run(
             standing = client.mirror_status()  # the owner of the data makes the backups
             if client.status().role not in LEADING or standing.mirrors or standing.replaced_by:
                 return
-        for done in run_on_server(client, names) if on_server else run_round(client, client.now_s(), names=names, due_only=due):
+        here = partial(run_round, client, names=names, due_only=due, progress=byte_progress)
+        for done in run_on_server(client, names) if on_server else here(client.now_s()):
             if done.made is None:
                 failed += 1
                 say(f"volume {done.volume} is not backed up: {done.error}")

@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keelfs.admin_client import admin, asked
+from keelfs.base import grpc_engine
 from keelfs.base.console import emit_json, fail, fail_by_bug, say, show, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
-from keelfs.base.terminal import byte_progress
+from keelfs.base.forked import Processes
+from keelfs.base.terminal import byte_progress, count_progress
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import is_path, mount_of
@@ -81,6 +83,7 @@ def fsck(
     cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
+    processes: Annotated[int, typer.Option(min=0, help="How many work at once. 0: one for each core, up to 8.")] = 0,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
@@ -90,8 +93,10 @@ def fsck(
         _require_sense(target, data, deep, metadata_only, repair, yes)
         from keelfs.admin.fsck.run import FsckOptions, run
 
+        grpc_engine.ignore_forks()
         keys = settings().key_source()
-        options = FsckOptions("" if data else volume_of(target), not metadata_only, deep, cache, repair, repair and yes, keys)
+        volume, workers = "" if data else volume_of(target), Processes(processes, count_progress)
+        options = FsckOptions(volume, not metadata_only, deep, cache, repair, repair and yes, keys, workers)
         with _source(target, data, admin_at) as source:
             found = run(source, options, byte_progress, say)
         if as_json:

@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 import json
+import tempfile
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from keelfs.admin_client import asked
+from keelfs.base import grpc_engine
 from keelfs.base.console import emit_fields, emit_json, emit_table, size_text
 from keelfs.base.errors import ClientError
+from keelfs.base.forked import Processes
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
-from keelfs.base.terminal import progress
+from keelfs.base.terminal import count_progress, progress
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of
 from keelfs.objects.volume_settings import VolumeSettings
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
 
     from keelfs.objects.garbage import Count, Finding, Needed
     from keelfs.objects.object_store import ObjectStore
+    from keelfs.protos.admin_pb2 import SlicesInUsePiece
 
 _MEANING = {
     "live": "used by a file",
@@ -40,49 +44,60 @@ def gc(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume.")],
     delete: Annotated[bool, typer.Option("--delete", help="Delete leaked objects. Without it, only report them.")] = False,
     older_than: Annotated[str, typer.Option(help="Ignore objects that are younger.")] = "1h",
+    processes: Annotated[int, typer.Option(min=0, help="How many list at once. 0: one for each core, up to 8.")] = 0,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
-    from keelfs.admin.stores.garbage import needed
+    from keelfs.admin.stores.garbage import FAILED, find, needed
     from keelfs.admin.stores.store_owner import claim
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
 
     configure_logs("warning", settings().log_format, None)
+    grpc_engine.ignore_forks()
     older_than_s = parse_duration(older_than)
     url = volume_of(target)
-    with asked(str(url), admin_at, target) as client:
+    with asked(str(url), admin_at, target) as client, ExitStack() as stack:
         volume = client.volume(url.volume)
         if volume.destroyed:
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
         def metadata(origin: int) -> Needed:
-            return needed(client.slices_in_use())._replace(origin=origin)
+            return needed(_shown(client.slices_in_use()))._replace(origin=origin)
 
         objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
         # A volume that is being loaded does not have all its slices yet.
         adopted = {number: one.prefix for number, one in objects.origins.items() if one.owned and not volume.loading}
-        findings, removed = [], garbage.Count()
-        with (
-            store_errors("garbage collection ended early", "Run it again to continue."),
-            closing(open_store(json.loads(volume.settings_json)["store"])) as store,
-        ):
-            if delete:
+        prefixes, store_url = {0: objects.prefix} | adopted, json.loads(volume.settings_json)["store"]
+        findings, removed, workers = {}, garbage.Count(), Processes(processes, count_progress)
+        for origin, prefix in prefixes.items():
+            kept, before_s = metadata(origin), min(time.time(), client.now_s()) - older_than_s
+            findings[origin] = find(
+                store_url, prefix, kept, before_s, workers, stack.enter_context(tempfile.TemporaryFile("w+"))
+            )
+        if delete:
+            with store_errors(*FAILED), closing(open_store(store_url)) as store:
                 claim(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
-            for origin, prefix in ({0: objects.prefix} | adopted).items():
-                read = partial(metadata, origin)
-                found = garbage.find(store, prefix, read, older_than_s, lambda: min(time.time(), client.now_s()))
-                findings.append(found)
-                if delete and found.leaked:
-                    gone = _remove(store, prefix, found, read)
-                    removed = garbage.Count(removed.objects + gone.objects, removed.bytes + gone.bytes)
-    facts = describe(volume.name, garbage.joined(findings), removed)
+                for origin, found in findings.items():
+                    if found.leaked:
+                        gone = _remove(store, prefixes[origin], found, partial(metadata, origin))
+                        removed = garbage.Count(removed.objects + gone.objects, removed.bytes + gone.bytes)
+    facts = describe(volume.name, garbage.joined([*findings.values()]), removed)
     if as_json:
         emit_json(facts)
     else:
         _show(facts, delete)
+
+
+def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
+    """The progress is in inode numbers, which may have gaps."""
+    with progress("reading the metadata") as bar:
+        task = bar.add_task("", total=0)
+        for piece in pieces:
+            bar.update(task, completed=piece.ino, total=piece.next_ino)
+            yield piece
 
 
 def _remove(store: ObjectStore, volume: str, found: Finding, metadata: Callable[[], Needed]) -> Count:

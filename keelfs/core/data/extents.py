@@ -238,6 +238,12 @@ def _held(records: bytes) -> list[Held]:
     return [Held(number, size & ~_INLINE, size >= _INLINE) for number, size in found if number != ZEROS]
 
 
+def in_objects(value: bytes) -> list[tuple[int, int]]:
+    """The number and size of each slice that is not inline."""
+    found = (_ID_AND_SIZE.unpack_from(value, 1),) if check(value) == 1 else dict.fromkeys(_ID_AND_SIZE.iter_unpack(value[1:]))
+    return [one for one in found if one[1] < _INLINE and one[0] != ZEROS]
+
+
 def numbers(value: bytes) -> set[int]:
     """The numbers of the chunk's slices."""
     check(value)

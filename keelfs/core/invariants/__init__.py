@@ -1,8 +1,8 @@
 """The invariants of the state, and their check. docs/internals/invariants.md lists the same in prose, by number.
 
 `check` is used by tests and by `keelfs fsck`, which gives it the state of a volume in use at one index. It reads the state in
-key order and keeps little of each inode in memory, so that it can check many millions. Each group of rules is in one file. It
-reads its data once and yields each violation with the number of the rule.
+key order and keeps what grows with the state in a workspace, so that it can check any size. Each group of rules is in one
+file. It reads its data once and yields each violation with the number of the rule.
 """
 
 from __future__ import annotations

@@ -6,15 +6,19 @@ leaves up, each once.
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Iterator
+import operator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import groupby
 from typing import NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAccount
 from keelfs.core.inode import usage
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
-from keelfs.core.invariants.state import State, Violation
+from keelfs.core.invariants.sorting import Sorted
+from keelfs.core.invariants.state import Part, State, Violation
 
 
 def check(state: State) -> Iterator[Violation]:
@@ -33,10 +37,10 @@ def check(state: State) -> Iterator[Violation]:
 class Sums(NamedTuple):
     """The usage below each directory, by row."""
 
-    bytes: array[int]
-    files: array[int]
-    dirs: array[int]
-    height: array[int]  # the true one
+    bytes: memoryview
+    files: memoryview
+    dirs: memoryview
+    height: memoryview  # the true one
 
     def of(self, row: int) -> usage.Cost:
         return usage.Cost(self.bytes[row], self.files[row], self.dirs[row])
@@ -45,26 +49,29 @@ class Sums(NamedTuple):
 def below(state: State) -> Sums:
     """Recount all directories. Those that are their own ancestors have only a partial sum."""
     table = state.inodes
-    rows = len(table)
-    sums = Sums(*[array(kind, [0]) * rows for kind in "QQQI"])
-    inside = array("I", bytes(4 * rows))  # unfinished subdirectories of each
-    above = array("q", [NOWHERE]) * rows
-    _count_entries(state, sums)
-    for row, mode in enumerate(table.mode):
-        if mode >> 12 == DIRECTORY and (found := table.find(account_parent(state, row))) != NOWHERE:
-            above[row] = found
-            inside[found] += 1
-    ready = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and not inside[row]]
-    while ready:
-        row = ready.pop()
-        parent = above[row]
-        if parent != NOWHERE:
-            for column in (sums.bytes, sums.files, sums.dirs):
-                column[parent] += column[row]
+    column, rows = state.workspace.column, len(table)
+    sums = Sums(column("Q", rows), column("Q", rows), column("Q", rows), column("I", rows))
+    linked = Sorted(state.workspace, 16)
+    state.run("counting usage", partial(_count_entries, state, sums, linked), state.ranges(keys.DENTRY))
+    for record, _ in groupby(linked):  # the bytes of a file with several names in a directory count once
+        above, row = divmod(record, 1 << 64)
+        sums.bytes[above] += due(state, row, table.number[above])
+    waits = column("I", rows)  # for each subdirectory, and for its own turn
+    for row in table.rows_of(DIRECTORY):
+        waits[row] += 1
+        if (parent := table.find(account_parent(state, row))) != NOWHERE:
+            waits[parent] += 1
+    for start in table.rows_of(DIRECTORY):
+        row = start
+        waits[row] -= 1
+        while not waits[row] and (parent := table.find(account_parent(state, row))) != NOWHERE:
+            for total in (sums.bytes, sums.files, sums.dirs):
+                total[parent] += total[row]
             sums.height[parent] = max(sums.height[parent], sums.height[row] + 1)
-            inside[parent] -= 1
-            if not inside[parent]:
-                ready.append(parent)
+            waits[parent] -= 1
+            if table.type(parent) != DIRECTORY:
+                break
+            row = parent
     return sums
 
 
@@ -78,29 +85,24 @@ def account_parent(state: State, row: int) -> int:
     return table.parent[row]
 
 
-def _count_entries(state: State, sums: Sums) -> None:
-    """Add the cost of each directory's entries. The bytes of a file with several names in a directory count once."""
+def _count_entries(state: State, sums: Sums, linked: Sorted, directories: range) -> None:
+    """Write the cost of each directory's entries, without the bytes of files with several names: those go to `linked`."""
     table = state.inodes
-    directory, above = -1, NOWHERE
-    seen: set[int] = set()
-    for key, value in state.pairs(keys.DENTRY):
-        parent = keys.number_at(key)
-        if parent != directory:
-            directory, above = parent, table.find(parent)
-            seen.clear()
-        row = table.find(codec.decode_dentry(value).ino)
-        if row == NOWHERE or above == NOWHERE:
-            continue
-        if table.mode[row] >> 12 == DIRECTORY:
-            sums.dirs[above] += 1
-            sums.bytes[above] += table.charged[row]
-            continue
-        sums.files[above] += 1
-        if table.nlink[row] < 2:
-            sums.bytes[above] += table.charged[row]
-        elif row not in seen:
-            seen.add(row)
-            sums.bytes[above] += due(state, row, parent)
+    with linked.adding() as add:
+        for parent, entries in state.directories(directories):
+            if (above := table.find(parent)) == NOWHERE:
+                continue
+            size = files = dirs = 0
+            for _, value in entries:
+                if (row := table.find(codec.entry_ino(value))) == NOWHERE:
+                    continue
+                is_dir = table.mode[row] >> 12 == DIRECTORY
+                dirs, files = dirs + is_dir, files + 1 - is_dir
+                if is_dir or table.nlink[row] < 2:
+                    size += table.charged[row]
+                else:
+                    add(above << 64 | row)
+            sums.bytes[above], sums.files[above], sums.dirs[above] = size, files, dirs
 
 
 def due(state: State, row: int, parent: int) -> int:
@@ -165,29 +167,32 @@ def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
         yield from _grace(f"directory {ino}", held)
     for ino in dict.fromkeys(low_heights(state)):
         yield Violation(27, f"directory {ino} has more levels below it than its account says", ino=ino)
-    living = [row for row, mode in enumerate(table.mode) if mode >> 12 == DIRECTORY and table.nlink[row]]
-    if found != len(living):
-        for ino in (table.number[row] for row in living):
+    if found != sum(1 for row in table.rows_of(DIRECTORY) if table.nlink[row]):
+        for ino in (table.number[row] for row in table.rows_of(DIRECTORY) if table.nlink[row]):
             if state.get(keys.tree(ino)) is None:
                 yield Violation(27, f"directory {ino} has no account", ino=ino)
 
 
 def owners(state: State) -> dict[bytes, usage.Cost]:
     """The recounted usage of each user and group, by the key of the account."""
-    table = state.inodes
-    counted: dict[tuple[int, bytes, int], list[int]] = {}
-    unowned = table.of_trash | table.trashed
-    columns = (table.number, table.volume, table.uid, table.gid, table.mode, table.charged)
-    for ino, volume, uid, gid, mode, charged in zip(*columns, strict=True):
-        if ino in unowned:
-            continue
-        for who in ((volume, keys.USER, uid), (volume, keys.GROUP, gid)):
-            held = counted.get(who)
-            if held is None:
-                held = counted[who] = [0, 0, 0]
+    counted: dict[bytes, usage.Cost] = {}
+    for (volume, uid, gid), cost in state.workspace.map("counting owners", partial(_owned, state), state.parts):
+        for key in (keys.owner(volume, keys.USER, uid), keys.owner(volume, keys.GROUP, gid)):
+            counted[key] = usage.Cost(*map(operator.add, counted.get(key, usage.Cost()), cost))
+    return counted
+
+
+def _owned(state: State, part: Part) -> Iterable[tuple[tuple[int, int, int], list[int]]]:
+    """The cost of a part's inodes, by volume, user and group."""
+    table, of_trash = state.inodes, state.inodes.of_trash
+    counted: defaultdict[tuple[int, int, int], list[int]] = defaultdict(lambda: [0, 0, 0])
+    columns = (table.number, table.volume, table.uid, table.gid, table.mode, table.charged, table.is_trashed)
+    for ino, volume, uid, gid, mode, charged, is_trashed in zip(*[column[part.rows] for column in columns], strict=True):
+        if not is_trashed and ino not in of_trash:
+            held = counted[volume, uid, gid]
             held[0] += charged
             held[2 if mode >> 12 == DIRECTORY else 1] += 1
-    return {keys.owner(*who): usage.Cost(*held) for who, held in counted.items()}
+    return counted.items()
 
 
 def _owners(state: State) -> Iterator[Violation]:

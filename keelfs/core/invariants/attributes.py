@@ -5,59 +5,64 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import KeptAcl
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
-from keelfs.core.invariants.state import State, Violation
+from keelfs.core.invariants.sorting import Sorted
+from keelfs.core.invariants.state import Part, State, Violation
 from keelfs.core.model import SYMLINK_MAX, Inode
 from keelfs.core.tree import acl_change
 
 
 def check(state: State) -> Iterator[Violation]:
     yield from _symlinks(state)
-    if not (state.inodes.rare or state.count[keys.XATTR] or state.count[keys.ACL] or state.count[keys.ACL_NUMBER]):
+    if not (state.inodes.has_rare or state.count[keys.XATTR] or state.count[keys.ACL] or state.count[keys.ACL_NUMBER]):
         return
     lists = {keys.number_at(key): codec.decode_acl(value) for key, value in state.pairs(keys.ACL)}
-    used: Counter[int] = Counter()
-    names = _Names(state, lists)
-    for inode in state.each_inode():
-        yield from names.check(inode)
-        if inode.acl or inode.default_acl:
-            used.update(number for number in (inode.acl, inode.default_acl) if number)
-            yield from _inodes_acls(inode, lists)
-    yield from names.strays(None)
+    uses = Sorted(state.workspace, 8)
+    yield from state.check("checking attributes", partial(_inodes, state, lists, uses), state.parts)
+    used = Counter(uses)
     used.update(number for inode in state.saved_inodes() for number in (inode.acl, inode.default_acl) if number)
     yield from _lists(state, lists, used)
 
 
+def _inodes(state: State, lists: dict[int, KeptAcl], uses: Sorted, part: Part) -> Iterator[Violation]:
+    names = _Names(state, lists, part.numbers)
+    with uses.adding() as add:
+        for inode in state.each_inode(part.numbers):
+            yield from names.check(inode)
+            if inode.acl or inode.default_acl:
+                for number in filter(None, (inode.acl, inode.default_acl)):
+                    add(number)
+                yield from _inodes_acls(inode, lists)
+    yield from names.strays(None)
+
+
 def _symlinks(state: State) -> Iterator[Violation]:
     table = state.inodes
-    links = any(mode >> 12 == SYMLINK for mode in set(table.mode))
-    found = 0
     for key, target in state.pairs(keys.SYMLINK):
         ino = keys.number_at(key)
         row = table.find(ino)
         if row == NOWHERE or table.mode[row] >> 12 != SYMLINK:
             yield Violation(19, f"inode {ino} has a link target, and is not a symbolic link", ino=ino)
             continue
-        found += 1
         if not 1 <= len(target) <= SYMLINK_MAX or table.size[row] != len(target):
             yield Violation(19, f"symbolic link {ino} of size {table.size[row]} has a target of {len(target)} bytes", ino=ino)
-    if links or found:
-        for ino, mode in zip(table.number, table.mode, strict=True):
-            if mode >> 12 == SYMLINK and state.get(keys.symlink(ino)) is None:
-                yield Violation(19, f"symbolic link {ino} has no target", ino=ino)
+    for ino in map(table.number.__getitem__, table.rows_of(SYMLINK)):
+        if state.get(keys.symlink(ino)) is None:
+            yield Violation(19, f"symbolic link {ino} has no target", ino=ino)
 
 
 class _Names:
     """The attributes, read in parallel with the inodes."""
 
-    def __init__(self, state: State, lists: dict[int, KeptAcl]) -> None:
+    def __init__(self, state: State, lists: dict[int, KeptAcl], numbers: range) -> None:
         self._acl_bytes = {number: len(held.value) for number, held in lists.items()}
-        self._pairs = state.pairs(keys.XATTR)
+        self._pairs = state.pairs(keys.XATTR, numbers)
         self._next = next(self._pairs, None)
 
     def check(self, inode: Inode) -> Iterator[Violation]:

@@ -6,96 +6,78 @@ owners, inline data and the delete queue can be compared in a single pass.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import groupby
-from typing import NamedTuple
+import struct
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from keelfs.core import codec, keys
 from keelfs.core.data import extents
-from keelfs.core.invariants.inode_table import REGULAR
+from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
 from keelfs.core.invariants.numbers import above
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import State, Violation
+from keelfs.core.invariants.state import ALL, Part, State, Violation, ranges
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
 
 _INLINE = 1 << 31
 _KIND = (1 << 32) - 1
 _INO = (1 << 64) - 1
-
-
-class Use(NamedTuple):
-    """A slice in use: `owners` chunks hold it, the first of them in file `ino`."""
-
-    slice: int
-    ino: int
-    size: int
-    inline: bool
-    owners: int
-    alike: bool  # all of them have the same size and kind for it
+_OF_SLICES = (keys.SLICE_REFS, keys.DOOMED, keys.INLINE, keys.DIGESTS)
+_CHUNK_KEY = struct.Struct(">xQI")
+_ONE_EXTENT = struct.Struct(">xIIQII")
 
 
 def check(state: State) -> Iterator[Violation]:
-    held = Sorted(20)
-    yield from _chunks(state, held)
-    yield from _hold_all(held, state.saved_chunks())
-    yield from _slices(state, held)
+    held = Sorted(state.workspace, 20)
+    yield from state.check("checking contents", partial(_chunks, state, held), state.parts)
+    yield from state.check("checking saved contents", partial(_saved, state, held), state.ranges(keys.VERSION))
+    parts = ranges(record >> 96 for record in held.splits())
+    yield from state.check("checking slices", partial(_slices, state, held), parts)
+    yield from _counters(state, held)
 
 
-def uses(held: Sorted) -> Iterator[Use]:
-    """Every slice once, in order."""
-    for number, group in groupby(held, lambda record: record >> 96):
-        records = list(group)
-        first = records[0]
-        kind = first & _KIND
-        alike = len(records) == 1 or all(record & _KIND == kind for record in records)
-        yield Use(number, first >> 32 & _INO, kind & ~_INLINE, kind >= _INLINE, len(records), alike)
+def _saved(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
+    with held.adding() as add:
+        for key, value in state.saved_chunks(numbers):
+            yield from _hold(add, keys.number_at(key), keys.short_at(key, 9), extents.decode(value))
 
 
-def held_slices(state: State) -> Sorted:
-    """Which chunks hold which slices, for `uses`."""
-    held = Sorted(20)
-    for _ in _hold_all(held, state.all_chunks()):
-        pass  # `check` reports the violations
-    return held
-
-
-def _hold_all(held: Sorted, chunks: Iterator[tuple[bytes, bytes]]) -> Iterator[Violation]:
-    for key, value in chunks:
-        yield from _hold(held, keys.number_at(key), keys.short_at(key, 9), extents.decode(value))
-
-
-def _chunks(state: State, held: Sorted) -> Iterator[Violation]:
+def _chunks(state: State, held: Sorted, part: Part) -> Iterator[Violation]:
     table = state.inodes
-    row = 0  # the allocation of all files before this one was checked
-    covered = 0
+    allocated = table.allocated[part.rows].tolist()
+    covered = [0] * len(allocated)
     before = (0, -1)  # the last record's file and chunk
-    for key, value in state.pairs(keys.CHUNK):
-        ino, index = keys.number_at(key), keys.short_at(key, 9)
-        while row < len(table) and table.number[row] < ino:
-            yield from _allocation(state, row, covered)
-            row, covered = row + 1, 0
-        known = row < len(table) and table.number[row] == ino
-        chunk = extents.decode(value)
-        if known:
-            covered += extents.allocated(index, value)
-        if not known or table.mode[row] >> 12 != REGULAR or not chunk:
-            yield Violation(11, f"chunk {index} of {ino} is empty or belongs to no regular file", ino=ino)
-        else:
-            yield from _within(ino, index, chunk, table.size[row])
-        if (run := extents.run_before(value)) and index - run <= (before[1] if before[0] == ino else -1):
-            yield Violation(11, f"chunk {index} of {ino} stands for {run} more, and some of these have extents of their own")
-        before = (ino, index)
-        yield from _hold(held, ino, index, chunk)
-    while row < len(table):
-        yield from _allocation(state, row, covered)
-        row, covered = row + 1, 0
+    with held.adding() as add:
+        for key, value in state.pairs(keys.CHUNK, part.numbers):
+            ino, index = _CHUNK_KEY.unpack(key)
+            row = table.find(ino)
+            is_file = row != NOWHERE and table.mode[row] >> 12 == REGULAR
+            if row != NOWHERE:
+                covered[row - part.rows.start] += extents.allocated(index, value)
+            if is_file and (only := _only_slice(value, table.size[row] - index * CHUNK_BYTES)):
+                add(only | ino << 32)
+            else:
+                chunk = extents.decode(value)
+                if not is_file or not chunk:
+                    yield Violation(11, f"chunk {index} of {ino} is empty or belongs to no regular file", ino=ino)
+                else:
+                    yield from _within(ino, index, chunk, table.size[row])
+                if (run := extents.run_before(value)) and index - run <= (before[1] if before[0] == ino else -1):
+                    text = f"chunk {index} of {ino} stands for {run} more, and some of these have extents of their own"
+                    yield Violation(11, text)
+                yield from _hold(add, ino, index, chunk)
+            before = (ino, index)
+    for ino, kept, counted in zip(table.number[part.rows], allocated, covered, strict=True):
+        if kept != counted:
+            yield Violation(10, f"inode {ino} has {kept} bytes allocated, its extents take {counted}", ino=ino)
 
 
-def _allocation(state: State, row: int, covered: int) -> Iterator[Violation]:
-    allocated = state.inodes.allocated[row]
-    if allocated != covered:
-        ino = state.inodes.number[row]
-        yield Violation(10, f"inode {ino} has {allocated} bytes allocated, its extents take {covered}", ino=ino)
+def _only_slice(value: bytes, room: int) -> int:
+    """A shortcut for most chunks: the record, without its inode, of one valid extent that has bytes. 0 for any other chunk."""
+    if len(value) != _ONE_EXTENT.size:
+        return 0
+    pos, length, number, off, kind = _ONE_EXTENT.unpack(value)
+    is_within = pos + length <= room and pos + length <= CHUNK_BYTES and off + length <= kind & ~_INLINE <= CHUNK_BYTES
+    return number << 96 | kind if is_within and length and 0 < number < ZEROS else 0
 
 
 def _within(ino: int, index: int, chunk: list[Extent], size: int) -> Iterator[Violation]:
@@ -115,7 +97,7 @@ def fits(one: Extent, room: int) -> bool:
     return end <= min(CHUNK_BYTES, room) and one.off + one.length <= one.size <= CHUNK_BYTES
 
 
-def _hold(held: Sorted, ino: int, index: int, chunk: list[Extent]) -> Iterator[Violation]:
+def _hold(add: Callable[[int], None], ino: int, index: int, chunk: list[Extent]) -> Iterator[Violation]:
     """Record that a chunk owns its slices, each once."""
     kinds: dict[int, int] = {}
     for one in chunk:
@@ -123,98 +105,86 @@ def _hold(held: Sorted, ino: int, index: int, chunk: list[Extent]) -> Iterator[V
         if one.slice != ZEROS and kinds.setdefault(one.slice, kind) != kind:
             yield Violation(12, f"slice {one.slice} has two sizes or kinds in chunk {index} of {ino}", ino=ino)
     for number, kind in kinds.items():
-        held.add(number << 96 | ino << 32 | kind)
+        add(number << 96 | ino << 32 | kind)
 
 
-def _slices(state: State, held: Sorted) -> Iterator[Violation]:
-    further = _Numbers(state, keys.SLICE_REFS)
-    doomed = _Numbers(state, keys.DOOMED)
-    inline = _Numbers(state, keys.INLINE)
-    digests = _Numbers(state, keys.DIGESTS)
-    given = _Given()
-    for key, _ in state.pairs(keys.DOOMED):
-        given.see(keys.number_at(key))
-    for use in uses(held):
-        number = use.slice
-        given.see(number)
-        if not use.alike:
-            yield Violation(12, f"slice {number} of inode {use.ino} has another size or kind elsewhere", ino=use.ino)
-        for stray, _ in further.before(number):
-            yield Violation(12, f"slice {stray} has further owners and none at all")
-        value = further.at(number)
-        counted = 0 if value is None else codec.decode_counter(value)
-        if use.owners != 1 + counted or (value is not None and not counted):
-            yield Violation(
-                12, f"slice {number} has {use.owners} owners, and beside the first {counted} are counted", ino=use.ino
-            )
-        doomed.skip(number)
-        if doomed.at(number) is not None:
-            yield Violation(12, f"slice {number} is in use by inode {use.ino} and in the delete queue", ino=use.ino)
-        for stray, data in inline.before(number):
-            yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
-        yield from _stray_digests(digests.before(number + use.inline))
-        digests.at(number)
-        kept = inline.at(number)
-        if use.inline and (kept is None or len(kept) != use.size):
-            there = "none" if kept is None else len(kept)
-            yield Violation(13, f"inline slice {number} of inode {use.ino}: {use.size} bytes in use, {there} kept", ino=use.ino)
-        elif kept is not None and not use.inline:
-            yield Violation(
-                13, f"slice {number} of inode {use.ino} is in objects, and {len(kept)} inline bytes are kept", ino=use.ino
-            )
-    for stray, _ in further.before(ZEROS + 1):
-        yield Violation(12, f"slice {stray} has further owners and none at all")
-    for stray, data in inline.before(ZEROS + 1):
-        yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
-    yield from _stray_digests(digests.before(ZEROS + 1))
-    yield from above(state, keys.NEXT_SLICE, given.number)
-    yield from above(state, keys.NEXT_ORIGIN, given.origin)
-
-
-def _stray_digests(found: Iterator[tuple[int, bytes]]) -> Iterator[Violation]:
-    return (Violation(13, f"slice {stray} has digests, and no objects in use") for stray, _ in found)
-
-
-class _Given:
-    """The highest slice number that this cluster assigned, and the highest origin of a slice."""
-
-    def __init__(self) -> None:
-        self.number = self.origin = 0
-
-    def see(self, slice_id: int) -> None:
-        origin = slice_id >> ORIGIN_SHIFT
-        if origin:
-            self.origin = max(self.origin, origin)
+def _uses(records: Iterator[int]) -> Iterator[tuple[int, int, bool]]:
+    """For each slice: its first record, how many chunks own it, and whether all give it the same size and kind."""
+    first = next(records, None)
+    if first is None:
+        return
+    owners, alike = 1, True
+    for record in records:
+        if record >> 96 == first >> 96:
+            owners, alike = owners + 1, alike and record & _KIND == first & _KIND
         else:
-            self.number = max(self.number, slice_id)
+            yield first, owners, alike
+            first, owners, alike = record, 1, True
+    yield first, owners, alike
+
+
+def _slices(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
+    further, doomed, inline, digests = kept = [_Numbers(state, prefix, numbers) for prefix in _OF_SLICES]
+    for first, owners, alike in _uses(held.between(numbers.start << 96, numbers.stop << 96)):
+        number, ino, size, is_inline = first >> 96, first >> 32 & _INO, first & _INLINE - 1, first & _INLINE
+        if further.number < number or doomed.number < number or inline.number < number or digests.number < number:
+            yield from _strays(kept, number)
+        if not alike:
+            yield Violation(12, f"slice {number} of inode {ino} has another size or kind elsewhere", ino=ino)
+        counted = codec.decode_counter(further.take()) if further.number == number else None
+        if owners != 1 + (counted or 0) or counted == 0:
+            yield Violation(12, f"slice {number} has {owners} owners, and beside the first {counted or 0} are counted", ino=ino)
+        if doomed.number == number:
+            yield Violation(12, f"slice {number} is in use by inode {ino} and in the delete queue", ino=ino)
+        if digests.number == number and not is_inline:  # those of an inline slice are strays
+            digests.take()
+        there = len(inline.take()) if inline.number == number else None
+        if is_inline and there != size:
+            text = f"inline slice {number} of inode {ino}: {size} bytes in use, {'none' if there is None else there} kept"
+            yield Violation(13, text, ino=ino)
+        elif there is not None and not is_inline:
+            yield Violation(13, f"slice {number} of inode {ino} is in objects, and {there} inline bytes are kept", ino=ino)
+    yield from _strays(kept, numbers.stop)
+
+
+def _strays(kept: list[_Numbers], stop: int) -> Iterator[Violation]:
+    """Pass over the keys of slices below `stop`, which no chunk holds."""
+    further, doomed, inline, digests = kept
+    for stray, _ in further.before(stop):
+        yield Violation(12, f"slice {stray} has further owners and none at all")
+    while doomed.number < stop:
+        doomed.take()
+    for stray, data in inline.before(stop):
+        yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
+    for stray, _ in digests.before(stop):
+        yield Violation(13, f"slice {stray} has digests, and no objects in use")
+
+
+def _counters(state: State, held: Sorted) -> Iterator[Violation]:
+    """Compare with the highest slice number that this cluster assigned, and with the highest origin of a slice."""
+    own, highest = (held.last_below(stop << 96) >> 96 for stop in (1 << ORIGIN_SHIFT, ALL.stop))
+    for key, _ in state.pairs(keys.DOOMED):
+        number = keys.number_at(key)
+        own, highest = own if number >> ORIGIN_SHIFT else max(own, number), max(highest, number)
+    yield from above(state, keys.NEXT_SLICE, own)
+    yield from above(state, keys.NEXT_ORIGIN, highest >> ORIGIN_SHIFT)
 
 
 class _Numbers:
-    """The pairs of a prefix by their number, read in parallel with another ascending sequence of numbers."""
+    """The pairs of a prefix, read in parallel with an ascending sequence of numbers. `number` is that of the next pair; after
+    the last one, it is greater than all."""
 
-    def __init__(self, state: State, prefix: bytes) -> None:
-        self._pairs = state.pairs(prefix)
-        self._next: tuple[int, bytes] | None = None
-        self._advance()
+    def __init__(self, state: State, prefix: bytes, numbers: range) -> None:
+        self._pairs = state.pairs(prefix, numbers)
+        self.number, self._value = 0, b""
+        self.take()
 
-    def before(self, number: int) -> Iterator[tuple[int, bytes]]:
-        """The pairs below `number` that were not read yet."""
-        while self._next is not None and self._next[0] < number:
-            yield self._next
-            self._advance()
-
-    def skip(self, number: int) -> None:
-        while self._next is not None and self._next[0] < number:
-            self._advance()
-
-    def at(self, number: int) -> bytes | None:
-        """The value of this number. Call `before` or `skip` first."""
-        if self._next is None or self._next[0] != number:
-            return None
-        value = self._next[1]
-        self._advance()
+    def take(self) -> bytes:
+        """The value of `number`. Goes on to the next pair."""
+        value, pair = self._value, next(self._pairs, None)
+        self.number, self._value = (ALL.stop, b"") if pair is None else (int.from_bytes(pair[0][1:]), pair[1])
         return value
 
-    def _advance(self) -> None:
-        pair = next(self._pairs, None)
-        self._next = None if pair is None else (keys.number_at(pair[0]), pair[1])
+    def before(self, stop: int) -> Iterator[tuple[int, bytes]]:
+        while self.number < stop:
+            yield self.number, self.take()

@@ -1,19 +1,20 @@
 """Names, directories and link counts: I2 to I9.
 
 The entries are read once, in the order of their directories. The names of each inode are counted, and at the end the counts are
-compared with the inodes.
+compared with the inodes. A directory's part counts only the names of inodes that have it as their parent, so no two parts write
+one cell. The other names are sorted, and counted afterwards.
 """
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Iterator
+from functools import partial
 from itertools import groupby
 
 from keelfs.core import codec, keys
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import State, Violation
+from keelfs.core.invariants.state import Part, State, Violation
 from keelfs.core.model import FIRST_COOKIE
 
 _HIGH = 64
@@ -23,54 +24,61 @@ class _Names:
     """The names of each inode, by row; for inodes with several names, also the directories of these."""
 
     def __init__(self, state: State) -> None:
-        rows = len(state.inodes)
-        self.count = array("I", bytes(4 * rows))
-        self.subdirs = array("I", bytes(4 * rows))
-        self.links = Sorted(16)
+        self.count, self.subdirs = (state.workspace.column("I", len(state.inodes)) for _ in range(2))
+        self.links = Sorted(state.workspace, 16)
+        self.misplaced = Sorted(state.workspace, 8)  # rows of inodes that have another parent
 
 
 def check(state: State) -> Iterator[Violation]:
     names = _Names(state)
-    yield from _entries(state, names)
+    yield from state.check("checking entries", partial(_entries, state, names), state.ranges(keys.DENTRY))
+    for record in names.links:
+        names.count[state.inodes.find(record >> _HIGH)] += 1
+    for row in names.misplaced:
+        names.count[row] += 1
     for clone in state.clones:
         if (row := state.inodes.find(clone.first)) != NOWHERE and state.inodes.mode[row] >> 12 != DIRECTORY:
             names.count[row] += 1  # its key serves as its name
     yield from _listings(state)
-    yield from _files(state, names)
+    yield from state.check("checking link counts", partial(_files, state, names), state.parts)
     yield from _directories(state, names)
     yield from _links(state, names)
     yield from _orphans(state)
 
 
-def _entries(state: State, names: _Names) -> Iterator[Violation]:
+def _entries(state: State, names: _Names, directories: range) -> Iterator[Violation]:
     table = state.inodes
-    directory, above = -1, NOWHERE
-    for key, value in state.pairs(keys.DENTRY):
-        parent, name = keys.number_at(key), key[9:]
-        ino, kind, cookie = codec.decode_dentry(value)
-        if parent != directory:
-            directory, above = parent, table.find(parent)
-        row = table.find(ino)
-        if not table.is_living_directory(above):
-            yield Violation(2, f"entry {name!r} is in {parent}, which is no living directory", ino=parent)
-        elif row == NOWHERE:
-            yield Violation(2, f"entry {name!r} of {parent} names inode {ino}, which is missing", ino=parent)
-        elif table.mode[row] >> 12 != kind or table.volume[row] != table.volume[above]:
-            yield Violation(2, f"entry {name!r} of {parent} differs from inode {ino} in type or volume", ino=ino)
-        if state.get(keys.listing(parent, cookie)) != codec.encode_listing(ino, kind, name):
-            yield Violation(5, f"entry {name!r} of {parent} is not listed under cookie {cookie}", ino=parent)
-        if above != NOWHERE:
-            if not FIRST_COOKIE <= cookie < table.next_cookie[above]:
-                following = table.next_cookie[above]
-                yield Violation(9, f"directory {parent} has cookie {cookie} and would give {following} next", ino=parent)
-            names.subdirs[above] += kind == DIRECTORY
-        if row != NOWHERE:
-            names.count[row] += 1
-            if table.mode[row] >> 12 != DIRECTORY and table.nlink[row] > 1:
-                names.links.add(ino << _HIGH | parent)
-            elif table.parent[row] != parent:
-                number = 6 if table.mode[row] >> 12 == DIRECTORY else 7
-                yield Violation(number, f"inode {ino} is {name!r} in {parent} and has parent {table.parent[row]}", ino=ino)
+    with names.links.adding() as add_link, names.misplaced.adding() as add_misplaced:
+        for parent, entries in state.directories(directories):
+            above = table.find(parent)
+            is_living = table.is_living_directory(above)
+            for key, value in entries:
+                name, (ino, kind, cookie) = key[9:], codec.decode_dentry(value)
+                row = table.find(ino)
+                if not is_living:
+                    yield Violation(2, f"entry {name!r} is in {parent}, which is no living directory", ino=parent)
+                elif row == NOWHERE:
+                    yield Violation(2, f"entry {name!r} of {parent} names inode {ino}, which is missing", ino=parent)
+                elif table.mode[row] >> 12 != kind or table.volume[row] != table.volume[above]:
+                    yield Violation(2, f"entry {name!r} of {parent} differs from inode {ino} in type or volume", ino=ino)
+                if state.get(keys.listing(parent, cookie)) != codec.encode_listing(ino, kind, name):
+                    yield Violation(5, f"entry {name!r} of {parent} is not listed under cookie {cookie}", ino=parent)
+                if above != NOWHERE:
+                    if not FIRST_COOKIE <= cookie < table.next_cookie[above]:
+                        text = f"directory {parent} has cookie {cookie} and would give {table.next_cookie[above]} next"
+                        yield Violation(9, text, ino=parent)
+                    if kind == DIRECTORY:
+                        names.subdirs[above] += 1
+                if row == NOWHERE:
+                    continue
+                if table.nlink[row] > 1 and table.mode[row] >> 12 != DIRECTORY:
+                    add_link(ino << _HIGH | parent)
+                elif table.parent[row] == parent:
+                    names.count[row] += 1
+                else:
+                    add_misplaced(row)
+                    number = 6 if table.mode[row] >> 12 == DIRECTORY else 7
+                    yield Violation(number, f"inode {ino} is {name!r} in {parent} and has parent {table.parent[row]}", ino=ino)
 
 
 def _listings(state: State) -> Iterator[Violation]:
@@ -85,25 +93,26 @@ def _listings(state: State) -> Iterator[Violation]:
             yield Violation(5, f"cookie {cookie} of {parent} lists {name!r}, which is no entry", ino=parent)
 
 
-def _files(state: State, names: _Names) -> Iterator[Violation]:
+def _files(state: State, names: _Names, part: Part) -> Iterator[Violation]:
     table = state.inodes
-    for row, (ino, mode, nlink, parent, count) in enumerate(
-        zip(table.number, table.mode, table.nlink, table.parent, names.count, strict=True)
-    ):
+    columns = (table.number, table.mode, table.nlink, table.parent, names.count)
+    for ino, mode, nlink, parent, count in zip(*[column[part.rows] for column in columns], strict=True):
         if mode >> 12 != DIRECTORY:
             if nlink != count:
-                yield Violation(3, f"inode {ino} has nlink {nlink} and {names.count[row]} names", ino=ino)
+                yield Violation(3, f"inode {ino} has nlink {nlink} and {count} names", ino=ino)
             if nlink > 1 and parent:
                 yield Violation(7, f"inode {ino} has {nlink} names and parent {parent}", ino=ino)
+        if (nlink == 0) != (ino in state.orphans):
+            yield Violation(8, f"inode {ino} has nlink {nlink} and is {'an' if ino in state.orphans else 'no'} orphan", ino=ino)
+        if not nlink and parent:
+            yield Violation(8, f"orphan {ino} has parent {parent}", ino=ino)
 
 
 def _directories(state: State, names: _Names) -> Iterator[Violation]:
     table = state.inodes
     roots = state.unnamed_tops
-    reached = bytearray(len(table))
-    for row, mode in enumerate(table.mode):
-        if mode >> 12 != DIRECTORY:
-            continue
+    reached = state.workspace.column("B", len(table))
+    for row in table.rows_of(DIRECTORY):
         ino, count, subdirs, parent = table.number[row], names.count[row], names.subdirs[row], table.parent[row]
         removed = ino in state.orphans
         if table.nlink[row] != (0 if removed else 2 + subdirs):
@@ -117,7 +126,7 @@ def _directories(state: State, names: _Names) -> Iterator[Violation]:
             yield Violation(6, text)
 
 
-def _way_up(state: State, row: int, reached: bytearray) -> str | None:
+def _way_up(state: State, row: int, reached: memoryview) -> str | None:
     """An error in the ancestors of a directory that was not reported yet. `reached` marks the directories already checked."""
     table = state.inodes
     way = []
@@ -169,8 +178,3 @@ def _orphans(state: State) -> Iterator[Violation]:
     for ino in sorted(state.orphans):
         if table.find(ino) == NOWHERE:
             yield Violation(8, f"orphan {ino} is missing", ino=ino)
-    for ino, nlink, parent in zip(table.number, table.nlink, table.parent, strict=True):
-        if (nlink == 0) != (ino in state.orphans):
-            yield Violation(8, f"inode {ino} has nlink {nlink} and is {'an' if ino in state.orphans else 'no'} orphan", ino=ino)
-        if not nlink and parent:
-            yield Violation(8, f"orphan {ino} has parent {parent}", ino=ino)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 from typing import NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.inode.usage import cost_of
+from keelfs.core.invariants.inode_table import NOWHERE, rows_with
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.model import Inode, Usage
 from keelfs.core.snapshots import catalog
@@ -33,23 +33,19 @@ def check(state: State) -> Iterator[Violation]:
 
 def differences(state: State) -> Differences:
     wrong: dict[bytes, bytes | None] = {}
-    flagged = set(state.inodes.trashed)
+    queues = _Queues(state)
     sums = {}
     for volume in state.volumes:
         if value := state.get(keys.budget(keys.ledger(volume))):
             sums[keys.ledger(volume)] = Budget(volume, turns=budgets.decode_budget(value).turns)
-    counted: dict[bytes, bytes] = {}
     for key, value in state.pairs(keys.REMOVAL):
         ino, one = keys.number_at(key), budgets.decode_removal(value)
         inode = _inode(state, ino)
-        queued = [keys.queued(account, one.turn) for account in one.payers if one.stage is Stage.KEPT]
-        if inode is None or not _fits(state, inode, one) or (queued and queued[0] in counted):
+        if inode is None or not _fits(state, inode, one) or not queues.accept(ino, one):
             wrong[key] = None
             continue
-        flagged.discard(ino)
         if (weight := _weight(state, inode)) != one.weight:
             wrong[key] = budgets.encode_removal(one._replace(weight=weight))
-        counted |= dict.fromkeys(queued, codec.encode_counter(ino))
         for account in one.payers:
             budget = sums.get(account, Budget(one.volume)).plus(one.stage, weight)
             sums[account] = budget._replace(turns=max(budget.turns, one.turn)) if account[:1] == keys.LEDGER else budget
@@ -58,11 +54,49 @@ def differences(state: State) -> Differences:
         if space := state.get(keys.snapshot_space(snapshot.volume, snapshot.number)):
             for account in map(keys.tree, snapshot.payers):
                 sums[account] = sums.get(account, Budget(snapshot.volume)).plus_saved(catalog.decode_space(space))
-    counted |= {keys.budget(account): budgets.encode_budget(one) for account, one in sums.items() if not one.is_void}
-    for key, value in chain(state.pairs(keys.BUDGET), state.pairs(keys.QUEUE)):
+    counted = {keys.budget(account): budgets.encode_budget(one) for account, one in sums.items() if not one.is_void}
+    for key, value in state.pairs(keys.BUDGET):
         if (right := counted.pop(key, None)) != value:
             wrong[key] = right
-    return Differences({**wrong, **counted}, flagged)
+    flagged = {state.inodes.number[row] for row in rows_with(state.inodes.is_trashed, 1) if not queues.is_accepted[row]}
+    return Differences({**wrong, **counted, **dict.fromkeys(queues.strays()), **queues.missing}, flagged)
+
+
+class _Queues:
+    """Compares the queues with the records. A trash may have millions of files, so memory holds only what is wrong."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self.is_accepted = state.workspace.column("B", len(state.inodes))
+        self.missing: dict[bytes, bytes] = {}
+
+    def accept(self, ino: int, one: budgets.Removal) -> bool:
+        """Expect the record's keys, unless an earlier record has its turn."""
+        queued, value = _queued(one), codec.encode_counter(ino)
+        if queued and self._is_expected(queued[0]):
+            return False
+        self.is_accepted[self._state.inodes.find(ino)] = 1
+        for key in queued:
+            if self._state.get(key) == value:
+                self.missing.pop(key, None)
+            else:
+                self.missing[key] = value
+        return True
+
+    def strays(self) -> Iterator[bytes]:
+        return (key for key, _ in self._state.pairs(keys.QUEUE) if not self._is_expected(key))
+
+    def _is_expected(self, key: bytes) -> bool:
+        state = self._state
+        if key in self.missing or (value := state.get(key)) is None:
+            return key in self.missing
+        row = state.inodes.find(ino := codec.decode_counter(value))
+        record = state.get(keys.removal(ino)) if row != NOWHERE and self.is_accepted[row] else None
+        return record is not None and key in _queued(budgets.decode_removal(record))
+
+
+def _queued(one: budgets.Removal) -> list[bytes]:
+    return [keys.queued(account, one.turn) for account in one.payers if one.stage is Stage.KEPT]
 
 
 def _inode(state: State, ino: int) -> Inode | None:

@@ -79,11 +79,7 @@ def _entries(state: State, directory: int) -> Iterator[tuple[int, bytes]]:
 def _detached(state: State) -> Iterator[Violation]:
     table = state.inodes
     listed = state.detached
-    unnamed = {
-        ino
-        for ino, mode, nlink, parent in zip(table.number, table.mode, table.nlink, table.parent, strict=True)
-        if mode >> 12 == DIRECTORY and nlink and not parent
-    }
+    unnamed = {table.number[row] for row in table.rows_of(DIRECTORY) if table.nlink[row] and not table.parent[row]}
     for ino in sorted(listed - unnamed):
         yield Violation(35, f"inode {ino} is listed as a tree under removal, and is not one", ino=ino)
     for ino in sorted(unnamed - state.unnamed_tops):

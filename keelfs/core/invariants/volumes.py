@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from keelfs.core import codec, keys, quarantine
-from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
-from keelfs.core.invariants.state import State, Violation
+from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE, InodeTable
+from keelfs.core.invariants.state import Part, State, Violation
 from keelfs.core.model import Usage
 
 
@@ -33,21 +33,27 @@ def _ledgers(state: State) -> Iterator[Violation]:
 
 def volume_inodes(state: State) -> Counter[int]:
     """The inodes of each volume, and the further names of its files."""
-    table = state.inodes
-    counted = Counter(table.volume)
-    for volume, mode, nlink in zip(table.volume, table.mode, table.nlink, strict=True):
-        if nlink > 1 and mode >> 12 != DIRECTORY:
-            counted[volume] += nlink - 1
-    return counted
+    return _by_volume(state, _names)
 
 
 def volume_bytes(state: State) -> Counter[int]:
     """The cost of all inodes of each volume."""
-    charged: Counter[int] = Counter()
-    for volume, cost in zip(state.inodes.volume, state.inodes.charged, strict=True):
-        if cost:
-            charged[volume] += cost
-    return charged
+    return _by_volume(state, lambda table, rows: table.charged[rows])
+
+
+def _names(table: InodeTable, rows: slice) -> list[int]:
+    pairs = zip(table.mode[rows], table.nlink[rows], strict=True)
+    return [nlink if nlink > 1 and mode >> 12 != DIRECTORY else 1 for mode, nlink in pairs]
+
+
+def _by_volume(state: State, values: Callable[[InodeTable, slice], Iterable[int]]) -> Counter[int]:
+    def sums(part: Part) -> Iterator[dict[int, int]]:
+        found: dict[int, int] = {}
+        for volume, value in zip(state.inodes.volume[part.rows], values(state.inodes, part.rows), strict=True):
+            found[volume] = found.get(volume, 0) + value
+        yield found
+
+    return sum(map(Counter, state.workspace.map("counting volumes", sums, state.parts)), Counter())
 
 
 def _roots(state: State) -> Iterator[Violation]:

@@ -158,7 +158,7 @@ def _is_taken(planned: PlannedChanges, parent: int, cookie: int, listed: bytes) 
 def _cut_circles(planned: PlannedChanges, state: State, notes: Notes) -> None:
     """Remove the name of each directory that is its own ancestor. Later it is handled as one without a name."""
     table = state.inodes
-    seen = bytearray(len(table))  # 1: on the current path, 2: done
+    seen = state.workspace.column("B", len(table))  # 1: on the current path, 2: done
     for start, mode in enumerate(table.mode):
         row, way = start, []
         while mode >> 12 == DIRECTORY and row != NOWHERE and not seen[row]:

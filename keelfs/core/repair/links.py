@@ -6,7 +6,6 @@ is an orphan and will be reaped.
 
 from __future__ import annotations
 
-from array import array
 from itertools import groupby
 
 from keelfs.core import codec, keys
@@ -19,20 +18,20 @@ from keelfs.core.tree import orphan_mark
 
 def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     table = state.inodes
-    # Arrays by row, not dictionaries: a state may have many millions of inodes.
-    names, subdirs = array("I", bytes(4 * len(table))), array("I", bytes(4 * len(table)))
-    parents = array("Q", bytes(8 * len(table)))
-    links = Sorted(16)
-    for key, value in state.pairs(keys.DENTRY):
-        parent, (named, kind, _) = keys.number_at(key), codec.decode_dentry(value)
-        row, above = table.find(named), table.find(parent)
-        if row == NOWHERE or above == NOWHERE:
-            continue
-        names[row] += 1
-        parents[row] = parent
-        subdirs[above] += kind == DIRECTORY
-        if kind != DIRECTORY:
-            links.add(named << 64 | parent)
+    names, subdirs = (state.workspace.column("I", len(table)) for _ in range(2))
+    parents = state.workspace.column("Q", len(table))
+    links = Sorted(state.workspace, 16)
+    with links.adding() as add_link:
+        for key, value in state.pairs(keys.DENTRY):
+            parent, (named, kind, _) = keys.number_at(key), codec.decode_dentry(value)
+            row, above = table.find(named), table.find(parent)
+            if row == NOWHERE or above == NOWHERE:
+                continue
+            names[row] += 1
+            parents[row] = parent
+            subdirs[above] += kind == DIRECTORY
+            if kind != DIRECTORY:
+                add_link(named << 64 | parent)
     roots = state.unnamed_tops
     for row, ino in enumerate(table.number):
         count = names[row]
@@ -61,7 +60,7 @@ def _set(planned: PlannedChanges, ino: int, held: tuple[int, int], wanted: tuple
         planned.store(inode._replace(nlink=wanted[0], parent=wanted[1]))
 
 
-def _repair_links(planned: PlannedChanges, state: State, links: Sorted, names: array[int]) -> None:
+def _repair_links(planned: PlannedChanges, state: State, links: Sorted, names: memoryview) -> None:
     """Correct the counts of names by directory, for files with several names."""
     wanted = set()
     for record, group in groupby(links):

@@ -7,7 +7,6 @@ deleted.
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Set
 from typing import Final
 
@@ -143,7 +142,7 @@ def blank(planned: PlannedChanges, ino: int, kind: int, volume: int, size: int) 
 def name_again(planned: PlannedChanges, state: State, notes: Notes) -> None:
     """Give inodes without a name one in lost+found."""
     table = state.inodes
-    named = array("B", bytes(len(table)))
+    named = state.workspace.column("B", len(table))
     for _, value in state.pairs(keys.DENTRY):
         row = table.find(codec.decode_dentry(value).ino)
         if row != NOWHERE:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from keelfs.core.invariants import State, Violation, violations
+from keelfs.core.invariants.workspace import Workspace
 from keelfs.core.repair import (
     accounts,
     attributes,
@@ -67,10 +68,10 @@ LAST: Final = frozenset({44})
 ROUNDS_MAX: Final = 4 * len(STAGES)
 
 
-def plan(txn: ReadTxn) -> Plan:
+def plan(txn: ReadTxn, workspace: Workspace | None = None) -> Plan:
     """Compute the plan. `txn` is not changed, and must not change meanwhile."""
     planned, notes = PlannedChanges(txn), Notes()
-    state = State(planned)
+    state = State(planned, workspace)
     found = left = list(violations(state))
     idle: set[int] = set()  # stages that changed nothing since the last change
     for _ in range(ROUNDS_MAX):
@@ -85,6 +86,6 @@ def plan(txn: ReadTxn) -> Plan:
             idle.add(at)
             continue
         idle.clear()
-        state = State(planned)
+        state = State(planned, workspace)
         left = list(violations(state))
     return Plan(found, planned.changes(), notes.losses, notes.remarks, left)

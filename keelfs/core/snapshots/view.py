@@ -98,8 +98,9 @@ class SnapshotView:
             return False
         if not directory.left_out:
             return True
-        inode = self.inode(codec.entry_ino(value))
-        return inode is not None and not marks(inode) & directory.left_out
+        if (inode := self.get(keys.inode(ino := codec.entry_ino(value)))) is None:
+            return False
+        return codec.inode_is_plain(inode) or not marks(codec.decode_inode(ino, inode)) & directory.left_out
 
     def _saved(self, prefix: bytes, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         """The keys that this snapshot does not read live, with their values. None: the key did not exist.

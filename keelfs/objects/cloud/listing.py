@@ -37,12 +37,14 @@ class _Dialect(NamedTuple):
     parse: Callable[[ElementTree.Element], _Page]
 
 
-def pages(connection: Connection, prefix: str, doing: str) -> Iterator[list[Listed]]:
-    """The objects whose keys start with `prefix`, in key order. Raises ObjectStoreError instead of ending early."""
+def pages(connection: Connection, prefix: str, doing: str, after: str = "") -> Iterator[list[Listed]]:
+    """The objects whose keys start with `prefix`, in key order. Raises ObjectStoreError instead of ending early.
+    The store may leave out the keys up to `after`; Azure does not."""
     dialect, position = _DIALECTS[connection.bucket.scheme], ""
+    start = {"start-after": after} if after and dialect is _S3 else {}
 
     def page() -> _Page:
-        query = dialect.query | {"prefix": prefix} | ({dialect.position: position} if position else {})
+        query = dialect.query | {"prefix": prefix} | ({dialect.position: position} if position else start)
         answer = connection.send(Request("GET", query=query), doing, most=_PAGE_BYTES_MAX)
         try:
             return dialect.parse(document(answer, dialect.root, doing))

@@ -93,9 +93,14 @@ class CloudStore:
                     self._delete_one(name)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        for page in listing.pages(self._connection, self.bucket.prefix + prefix, f"list {prefix or 'the bucket'}"):
+        return self.list_after(prefix, "")
+
+    def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
+        top = self.bucket.prefix
+        for page in listing.pages(self._connection, top + prefix, f"list {prefix or 'the bucket'}", after and top + after):
             for one in page:
-                yield ObjectInfo(one.key[len(self.bucket.prefix) :], one.size, one.modified_s)
+                if not after or one.key > top + after:
+                    yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s)
 
     def probe(self, reading: str = "") -> None:
         probe(self, reading)

@@ -1,0 +1,164 @@
+"""`python -m bench.maintenance`: verification, backup, dump, gc and fsck of one large node. Needs root, for cgroups.
+
+The server and the tools share a page cache of a quarter of the state. Meanwhile a client looks up cached names. A tenth of the
+files have an object, and the others are empty. Exit code 1: fsck took more than 2 GiB, or a p99 was above three idle ones.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from itertools import cycle
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench import filled_volume, processes
+from bench.cold_state import FILES_EACH, SLOWDOWN_MAX, Client, limited, server
+from bench.limits import percentiles
+from bench.programs import BenchError
+from bench.recording import record
+from keelfs.admin.volume.formatting import create_volume
+from keelfs.admin_client import AdminClient
+from keelfs.protos import meta_pb2 as pb
+
+#: The arguments of `keelfs`, and whether the JSON that it writes is right for so many files.
+TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {
+    "verify": ("cluster verify {url}", lambda said, files: True),
+    "backup": ("volume backup run {url} --json", lambda said, files: json.loads(said)[0]["files"] == files),
+    "dump": ("volume dump {url} {home}/dump", lambda said, files: True),
+    "gc": ("gc {url} --json", lambda said, files: json.loads(said)["live"]["objects"] == files // 10),
+    "fsck": ("fsck {url} --json", lambda said, files: json.loads(said)["objects"] == files // 10),
+}
+FSCK_BYTES_MAX: Final = 2 << 30
+#: The processes' own memory, which the limit adds to the page cache.
+PROCESS_BYTES: Final = 256 << 20
+#: The state, and two copies of it for fsck.
+_DISK_BYTES_A_FILE: Final = 650
+_IDLE_S: Final = 10.0
+
+
+class Row(NamedTuple):
+    """CPU time and memory include child processes. `server_cpu_s` includes the lookups. `peak_bytes`: not backed by files."""
+
+    tool: str
+    seconds: float
+    cpu_s: float
+    server_cpu_s: float
+    peak_bytes: int
+    p50_us: float
+    p99_us: float
+
+
+def _latencies(client: Client, cached: Sequence[pb.Request], goes_on: Callable[[], bool]) -> dict[str, float]:
+    taken = []
+    for request in cycle(cached):
+        began_s = time.monotonic()
+        if client.ask([request])[0].errno:
+            raise BenchError("a cached name was not found")
+        taken.append(time.monotonic() - began_s)
+        if not goes_on():
+            break
+        time.sleep(0.005)
+    return percentiles(taken)
+
+
+def _watch_memory(tool: subprocess.Popen[bytes], sizes: list[int]) -> None:
+    """Pages that forked processes share count once for each."""
+    while tool.returncode is None:
+        with suppress(OSError):  # one has just ended
+            children = Path(f"/proc/{tool.pid}/task/{tool.pid}/children").read_text().split()
+            sizes.append(sum(processes.memory_bytes(pid)[1] for pid in (tool.pid, *map(int, children))))
+        time.sleep(0.2)
+
+
+def _rows(home: Path, files: int, tools: Sequence[str], enter: Callable[[], None]) -> Iterator[Row]:
+    with server(home / "meta", enter) as (pid, address, admin):
+        client = Client(address, files // FILES_EACH)
+        cached = [client.lookup() for _ in range(200)]
+        client.ask(cached)
+        until_s = time.monotonic() + _IDLE_S
+        yield Row("idle", _IDLE_S, 0, 0, 0, **_latencies(client, cached, lambda: time.monotonic() < until_s))
+
+        def run(name: str) -> Row:
+            arguments, is_right = TOOLS[name]
+            words = [word.format(url=f"keel://{address}/big", home=home) for word in arguments.split()]
+            command, sizes = [sys.executable, "-m", "keelfs", *words, "--admin", admin], [0]
+            began_s, cpu_s, server_cpu_s = time.monotonic(), processes.children_cpu_s(), processes.cpu_s([pid])
+            with open(home / "said", "wb") as out:
+                environment = os.environ | {"TMPDIR": str(home)}
+                tool = subprocess.Popen(command, stdout=out, env=environment, preexec_fn=enter)
+            threading.Thread(target=_watch_memory, args=(tool, sizes), daemon=True).start()
+            try:
+                latencies = _latencies(client, cached, lambda: tool.poll() is None)
+            finally:
+                tool.kill()
+                tool.wait()
+            if tool.returncode or not is_right((home / "said").read_text(), files):
+                raise BenchError(f"{name} ended with {tool.returncode}: {(home / 'said').read_text()[-500:]}")
+            used = processes.children_cpu_s() - cpu_s, processes.cpu_s([pid]) - server_cpu_s
+            return Row(name, time.monotonic() - began_s, *used, max(sizes), **latencies)
+
+        for name in tools:
+            yield run(name)
+            (home / "dump").unlink(missing_ok=True)  # fsck needs the space
+            shutil.rmtree(home / "objects/_backups", ignore_errors=True)
+
+
+def measure(home: Path, files: int, tools: Sequence[str]) -> Iterator[str | Row]:
+    """The conditions, then the rows. Raises BenchError."""
+    needed = files * _DISK_BYTES_A_FILE // (1 if "fsck" in tools else 3)
+    if shutil.disk_usage(home).free < needed:
+        raise BenchError(f"{home} needs {needed >> 30} GiB of free space; choose another --home, or fewer --files")
+    with server(home / "meta") as (_, _, admin), closing(AdminClient(admin)) as client:
+        create_volume(client, "big", {"store": f"file://{home}/objects", "backup_interval_s": 0})
+    filled_volume.fill(home / "meta", "big", files // FILES_EACH, FILES_EACH, objects=home / "objects", hollow=True)
+    with open(home / "meta/state/data.mdb", "rb") as file:  # the cgroup must pay for each page
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        size = os.fstat(file.fileno()).st_size
+    memory = PROCESS_BYTES + size // 4
+    yield f"{files:,} files in {size >> 20:,} MiB, {memory >> 20:,} MiB of memory, {os.cpu_count()} cores.\n"
+    with limited(memory, home, 0) as enter:
+        yield from _rows(home, files, tools, enter)
+
+
+HEAD: Final = """| tool | time | CPU a file: command | server | memory of the command | cached lookup: p50 | p99 |
+|---|---|---|---|---|---|---|"""
+
+
+def line(row: Row, files: int) -> str:
+    cpu = [f"{seconds * 1e6 / files:.1f} µs" for seconds in (row.cpu_s, row.server_cpu_s)]
+    used = [f"{row.seconds:,.0f} s", *cpu, f"{row.peak_bytes >> 20} MiB"] if row.tool in TOOLS else [""] * 4
+    return f"| {' | '.join([row.tool, *used])} | {row.p50_us / 1000:.2f} ms | {row.p99_us / 1000:.2f} ms |"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.maintenance", description=__doc__)
+    parser.add_argument(
+        "--files", type=int, default=100_000_000, help=f"each takes up to {_DISK_BYTES_A_FILE} bytes of the disk"
+    )
+    parser.add_argument("--tools", nargs="+", choices=TOOLS, default=["verify", "backup", "gc", "fsck"])
+    parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    args = parser.parse_args()
+    files, lines, rows = args.files // FILES_EACH * FILES_EACH, [], []
+    with tempfile.TemporaryDirectory(prefix="keelfs-maintenance-", dir=args.home) as home:
+        for one in measure(Path(home), files, args.tools):
+            lines.append(line(one, files) if isinstance(one, Row) else f"{one}\n{HEAD}")
+            rows += [one] if isinstance(one, Row) else []
+            print(lines[-1], flush=True)
+    if args.record:
+        record("maintenance", "\n".join(lines))
+    return int(any(row.peak_bytes > FSCK_BYTES_MAX or row.p99_us > SLOWDOWN_MAX * rows[0].p99_us for row in rows))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

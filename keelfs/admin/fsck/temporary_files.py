@@ -1,0 +1,84 @@
+"""The workspace of fsck: mapped files in TMPDIR, which the kernel keeps in memory only while it has room, and forked processes.
+
+The files have no names, so nothing is left after a crash.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import struct
+import tempfile
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import Processes
+from keelfs.core.invariants.workspace import Runs, Workspace
+
+_P = TypeVar("_P")
+_T = TypeVar("_T")
+
+_LENGTH: Final = struct.Struct(">Q")
+
+
+class TemporaryFiles(Workspace):
+    """All methods raise ClientError."""
+
+    def __init__(self, processes: Processes, part_keys: int = 1 << 18) -> None:
+        super().__init__(part_keys)
+        self._processes = processes
+
+    def zeros(self, size: int) -> memoryview:
+        with _explained():
+            if size <= self.part_keys:
+                return memoryview(mmap.mmap(-1, size + 1))[:size]
+            with tempfile.TemporaryFile() as file:
+                os.posix_fallocate(file.fileno(), 0, size)  # on a full disk, a write to a hole would kill the process
+                return memoryview(mmap.mmap(file.fileno(), size))
+
+    def runs(self) -> Runs:
+        with _explained():
+            return _RunFile()
+
+    def map(self, title: str, work: Callable[[_P], Iterable[_T]], parts: Sequence[_P]) -> Iterator[_T]:
+        with _explained():
+            yield from self._processes.map(title, work, parts)
+
+
+class _RunFile:
+    """Each run follows its length. It is appended in one write, so several processes may do that at once."""
+
+    def __init__(self) -> None:
+        with tempfile.NamedTemporaryFile() as file:
+            self._fd = os.open(file.name, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self._fd)
+        self._found: list[memoryview] = []
+        self._end = 0
+
+    def append(self, run: memoryview, /) -> None:
+        with _explained():
+            if os.writev(self._fd, (_LENGTH.pack(len(run)), run)) < _LENGTH.size + len(run):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def __iter__(self) -> Iterator[memoryview]:
+        if self._end < (size := os.fstat(self._fd).st_size):
+            with _explained():
+                whole = memoryview(mmap.mmap(self._fd, size, access=mmap.ACCESS_READ))
+            while self._end < size:
+                start = self._end + _LENGTH.size
+                self._end = start + _LENGTH.unpack_from(whole, self._end)[0]
+                self._found.append(whole[start : self._end])
+        return iter(self._found)
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        advice = "; set TMPDIR to a larger disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+        raise ClientError(f"the check cannot use {tempfile.gettempdir()}: {error.strerror}{advice}") from error
