@@ -30,7 +30,6 @@ from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import backup_state, log_format, slices_in_use
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
-from keelfs.metaserver.store.view import STALL_S
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, dump_pb2
 from keelfs.raft.errors import ReplicationError
@@ -40,6 +39,8 @@ _log = get_logger(__name__)
 PIECE_BYTES: Final = 256 << 10
 #: The limit on concurrent dumps: together they may use one or two cores, and each may keep the state's file from reusing pages.
 DUMPS_MAX: Final = 2
+#: A process that reads the state is ended after so long without progress, because it keeps old pages in use.
+STALL_S: Final = 900.0
 NODES_MAX: Final = 1024  # of a batch
 
 #: Settings that are a volume's own and not its dump's.

@@ -6,13 +6,11 @@ Whether the transaction sees that checkpoint or the one before, the copied chang
 twice has no effect. Copying a dict of 20,000 keys takes 0.3 ms, of 200,000 (the limit) about 5 ms.
 
 Until a view is closed, LMDB cannot reuse the pages that it sees, so the file grows, and the copied values stay in memory.
-The store closes a view before that fills the disk. One whose reader may hang also needs `close_when_stalled`.
+The store closes a view before that fills the disk.
 """
 
 from __future__ import annotations
 
-import asyncio
-import weakref
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final, Protocol
@@ -27,8 +25,6 @@ from keelfs.metaserver.store.pairs import RESERVED_BYTE, Pair
 _FIRST_PAGE: Final = 16
 #: Greater than the store's own keys, and less than all others.
 _BEFORE_ALL: Final = bytes([RESERVED_BYTE, 0xFF])
-#: A reader of the state that makes no progress for this long loses its transaction.
-STALL_S: Final = 900.0
 
 
 class Source(Protocol):
@@ -58,7 +54,6 @@ class View:
         self.index = index
         self.digest = digest  # the chain's, at `index`
         self._groups: dict[bytes, list[bytes]] | None = None  # the changed keys, by what scans ask for
-        self._pages_read = 0
         self.is_closed = False
 
     def pairs(self, after: bytes = b"", count: int | None = None) -> Iterator[Pair]:
@@ -111,17 +106,6 @@ class View:
         self.is_closed = True
         self._source.close()
 
-    def close_when_stalled(self) -> None:
-        """Close the view after a period of STALL_S in which no scan has advanced. Call this in the event loop."""
-        look, before = weakref.WeakMethod(self._close_if_at), self._pages_read  # the timer must not keep the copied changes
-        asyncio.get_running_loop().call_later(STALL_S, lambda: (method := look()) and method(before))
-
-    def _close_if_at(self, pages_read: int) -> None:
-        if self._pages_read == pages_read:
-            self.close()
-        else:
-            self.close_when_stalled()
-
     def _grouped(self) -> dict[bytes, list[bytes]]:
         groups: dict[bytes, list[bytes]] = {}
         for number, key in enumerate(self._changes):
@@ -133,7 +117,6 @@ class View:
     def _pages(self, prefix: bytes, after: bytes) -> Iterator[Pair]:
         count = _FIRST_PAGE
         while pairs := self._source.page(prefix, after, count):
-            self._pages_read += 1
             yield from pairs
             if count == STRETCH_KEYS:
                 rest()
@@ -142,7 +125,6 @@ class View:
     def _below(self, after: bytes) -> Iterator[Pair]:
         after = max(after, _BEFORE_ALL)
         while pairs := self._source.page(b"", after, RUN_KEYS):
-            self._pages_read += 1
             yield from pairs
             after = pairs[-1][0]
             rest()

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
+import grpc
 import pytest
 from stream_peer import ino_of, serving
 
 from keelfs.core.snapshots import catalog
-from keelfs.metaserver.store import view as views
-from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.metaserver.admin import dumps
 from keelfs.protos import admin_pb2
 from tests.waiting import until
 
@@ -28,15 +26,8 @@ async def test_a_dump_has_a_snapshot_while_it_runs_if_one_can_be_created(tmp_pat
         assert bool(catalog.head(server.store, volume, catalog.ANYWHERE).version) != is_full
 
 
-async def test_a_view_ends_only_when_its_reader_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "STALL_S", 0.0)
-    store = MemoryStore()
-    store.put(b"key", b"value")
-    store.mark_applied(1)
-    view = store.view()
-    view.close_when_stalled()
-    for _ in range(10):
-        assert list(view.scan(b"k"))
-        await asyncio.sleep(0)
-    assert not view.is_closed
-    await until(lambda: view.is_closed)
+async def test_a_search_for_used_objects_ends_when_it_makes_no_progress(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dumps, "STALL_S", 0.0)
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        with pytest.raises(grpc.aio.AioRpcError, match="made no progress"):
+            _ = [piece async for piece in stub.SlicesInUse(admin_pb2.SlicesInUseRequest())]
