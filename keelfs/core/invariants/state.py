@@ -116,7 +116,7 @@ class State:
         """Apply a rule to each part, under the conditions of Workspace.map."""
         return starmap(Violation, self.workspace.map(title, lambda part: (one[:] for one in rule(part)), parts))
 
-    def run(self, title: str, work: Callable[[_P], None], parts: Sequence[_P]) -> None:
+    def run(self, title: str, work: Callable[[_P], object], parts: Sequence[_P]) -> None:
         """The same for work without a result."""
         list(self.workspace.map(title, lambda part: [work(part)], parts))
 
