@@ -66,7 +66,7 @@ def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
 
     volume = apply(ops.CreateVolume(VOLUME, settings.fill(f'{{"store": "{store}", "backup_interval_s": 0}}', "1"), 0, 0, 0o755))
     root = reads.volume(small, volume.first).root
-    made = apply(ops.MkNod(parent=root, name=_name(0), mode=0o100644, umask=0, rdev=0, cred=cred))
+    made = apply(ops.MkNod(parent=root, name=name_of(0), mode=0o100644, umask=0, rdev=0, cred=cred))
     first, parent = made.inode, made.parent
     assert first is not None
     assert parent is not None
@@ -80,13 +80,13 @@ def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
     inode, ino, cookie = codec.encode_inode(first), first.ino, made.first
     return heapq.merge(
         small.full_scan(),
-        ((keys.dentry(root, _name(n)), codec.encode_dentry(ino + n, kind, cookie + n)) for n in copies),
+        ((keys.dentry(root, name_of(n)), codec.encode_dentry(ino + n, kind, cookie + n)) for n in copies),
         ((keys.inode(ino + n), inode) for n in copies),
-        ((keys.listing(root, cookie + n), codec.encode_listing(ino + n, kind, _name(n))) for n in copies),
+        ((keys.listing(root, cookie + n), codec.encode_listing(ino + n, kind, name_of(n))) for n in copies),
     )
 
 
-def _name(number: int) -> bytes:
+def name_of(number: int) -> bytes:
     return b"file-%09d" % number
 
 
@@ -131,7 +131,7 @@ class Load:
         self._next_s = time.monotonic()
 
     async def write(self, number: int) -> None:
-        found = await self._client.read(pb.Request(lookup=pb.Lookup(parent=self._client.root, name=_name(number))))
+        found = await self._client.read(pb.Request(lookup=pb.Lookup(parent=self._client.root, name=name_of(number))))
         ino = int.from_bytes(found.attr[:8], "little")
         while True:
             self._next_s += self._step_s

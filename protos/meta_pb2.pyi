@@ -906,6 +906,7 @@ class ReadDir(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     PACKED_LIMIT_FIELD_NUMBER: _builtins.int
     FIRST_CHUNKS_FIELD_NUMBER: _builtins.int
+    FROM_NAME_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     after: _builtins.int
     limit: _builtins.int
@@ -914,6 +915,8 @@ class ReadDir(_message.Message):
     """not 0: the answer may have packed_entries instead, and then up to so many, if that is more than `limit`"""
     first_chunks: _builtins.bool
     """with `attrs`: -> DirEntry.first_chunk. The page may then end before `limit`"""
+    from_name: _builtins.bytes
+    """list in name order, from here on -> next_name. `after`, `packed_limit` and `first_chunks` are ignored"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -926,12 +929,15 @@ class ReadDir(_message.Message):
         cred: Global___Cred | None = ...,
         packed_limit: _builtins.int = ...,
         first_chunks: _builtins.bool = ...,
+        from_name: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_from_name", b"_from_name", "cred", b"cred", "from_name", b"from_name"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attrs", b"attrs", "cred", b"cred", "first_chunks", b"first_chunks", "ino", b"ino", "limit", b"limit", "packed_limit", b"packed_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_name", b"_from_name", "after", b"after", "attrs", b"attrs", "cred", b"cred", "first_chunks", b"first_chunks", "from_name", b"from_name", "ino", b"ino", "limit", b"limit", "packed_limit", b"packed_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__from_name: _TypeAlias = _typing.Literal["from_name"]  # noqa: Y015
+    _WhichOneofArgType__from_name: _TypeAlias = _typing.Literal["_from_name", b"_from_name"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__from_name) -> _WhichOneofReturnType__from_name | None: ...
 
 Global___ReadDir: _TypeAlias = ReadDir  # noqa: Y015
 
@@ -3172,6 +3178,7 @@ class Response(_message.Message):
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    NEXT_NAME_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     errno: _builtins.int
     """0 = done; else errno(3), and only `detail` may be set"""
@@ -3189,6 +3196,8 @@ class Response(_message.Message):
     """of a change of contents or size: other mounts may still show the old ones; see AwaitHeard"""
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
+    next_name: _builtins.bytes
+    """of ReadDir.from_name, for the next page. Absent: a 0.2 server has answered in cookie order"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
     @_builtins.property
@@ -3261,12 +3270,15 @@ class Response(_message.Message):
         snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
         changed: _abc.Iterable[_builtins.int] | None = ...,
         schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        next_name: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_next_name", b"_next_name", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_name", b"_next_name", "attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__next_name: _TypeAlias = _typing.Literal["next_name"]  # noqa: Y015
+    _WhichOneofArgType__next_name: _TypeAlias = _typing.Literal["_next_name", b"_next_name"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__next_name) -> _WhichOneofReturnType__next_name | None: ...
 
 Global___Response: _TypeAlias = Response  # noqa: Y015
 

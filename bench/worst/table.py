@@ -323,6 +323,7 @@ def _readdir(w: Inputs) -> Iterator[None]:
     yield
     for first_chunks in (False, True):
         w.tenant.do("readdir", ino=w.wide, limit=4096, packed_limit=4096, attrs=True, first_chunks=first_chunks, cred=CRED)
+    w.tenant.do("readdir", ino=w.wide, limit=4096, attrs=True, from_name=b"-" * 255, cred=CRED)
 
 
 def _snapshots(w: Inputs) -> Iterator[None]:

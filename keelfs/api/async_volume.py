@@ -312,11 +312,13 @@ class AsyncVolume:
             return [os.fsdecode(item.name) for item in await paths.at(path, partial(listing, paths))]
 
     @on_loop
-    async def scandir(self, path: AnyPath = "/") -> list[DirEntry]:
-        """The entries of a directory with their attributes, in no particular order."""
+    async def scandir(self, path: AnyPath = "/", *, prefix: str = "") -> list[DirEntry]:
+        """The entries of a directory with their attributes, in no particular order. With `prefix`, only the names that begin
+        with it are read."""
         with OsErrors(path):
             paths, shown = await self._paths(), os.fsdecode(path)
-            return [DirEntry(shown, item) for item in await paths.at(path, partial(listing_with_attributes, paths))]
+            items = await paths.at(path, partial(listing_with_attributes, paths, prefix=os.fsencode(prefix)))
+            return [DirEntry(shown, item) for item in items]
 
     async def walk(self, top: AnyPath = "/") -> AsyncIterator[Level]:
         """Yield (dirpath, dirnames, filenames) for each directory, from the top down. Remove names from `dirnames` to skip

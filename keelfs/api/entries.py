@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import posixpath
 import stat
+from collections import deque
 from collections.abc import AsyncGenerator
 from typing import Final
 
@@ -16,9 +18,13 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import NS, Attr, times_of
 from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, AttrChanges, DirItem
+from keelfs.core.name_order import place_of
 
 NO_CHANGES: Final = AttrChanges(0, 0, 0, 0, 0, 0, 0, 0)
 _GETATTRS: Final = 64  # at a time
+_PAGE_MIN: Final = 32
+_PAGE_MAX: Final = 512
+_SORTED_MAX: Final = 1_000_000  # for a 0.2 server
 
 
 def stat_of(attr: Attr) -> os.stat_result:
@@ -89,12 +95,57 @@ class DirEntry:
         return f"<DirEntry {self.name!r}>"
 
 
-async def listing(paths: Paths, directory: Attr) -> list[DirItem]:
-    """The entries of a directory, without `.` and `..`. Some may lack attributes."""
+def place(item: DirItem) -> bytes:
+    """The name, with a slash if it is a directory. Name order sorts by this."""
+    return place_of(item.name, item.type)
+
+
+class NameOrder:
+    """Reads a directory forwards in name order, without the checks. A page is the larger, the more of the last one was used."""
+
+    def __init__(self, paths: Paths, ino: int) -> None:
+        self._paths, self._ino = paths, ino
+        self._items = deque[DirItem]()
+        self._next: bytes | None = b""  # the start of the next page
+        self._used = 0
+
+    async def first(self, start: bytes) -> DirItem | None:
+        """The first entry whose `place` is `start` or later. It may lack attributes. `start` must never decrease."""
+        while True:
+            while self._items and place(self._items[0]) < start:
+                self._items.popleft()
+            if self._items:
+                self._used += 1
+                return self._items[0]
+            if self._next is None:
+                return None
+            limit = min(max(_PAGE_MIN, 4 * self._used), _PAGE_MAX)
+            page = await self._paths.files.listings.by_name(self._ino, max(start, self._next), limit)
+            items, self._next = page or (await self._sorted_here(), None)
+            self._items, self._used = deque(items), 0
+
+    async def _sorted_here(self) -> list[DirItem]:
+        items = list[DirItem]()
+        async with contextlib.aclosing(batches(self._paths, self._ino, plus=True)) as parts:
+            async for part in parts:
+                items += part
+                if len(items) > _SORTED_MAX:
+                    raise FsError(errno.EOPNOTSUPP, "0.2 servers cannot list so large a directory by name; upgrade them")
+        return sorted(items, key=place)
+
+
+async def listing(paths: Paths, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
+    """The entries of a directory whose names begin with `prefix`, without `.` and `..`. Some may lack attributes."""
     if not is_directory(directory):
         raise FsError(errno.ENOTDIR)
     await paths.require(directory, os.R_OK)
-    return [item async for batch in batches(paths, directory.ino, plus=True) for item in batch]
+    if not prefix:
+        return [item async for batch in batches(paths, directory.ino, plus=True) for item in batch]
+    names, items, start = NameOrder(paths, directory.ino), list[DirItem](), prefix
+    while (item := await names.first(start)) is not None and item.name.startswith(prefix):
+        items.append(item)
+        start = place(item) + b"\0"
+    return items
 
 
 async def batches(paths: Paths, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
@@ -110,9 +161,9 @@ async def batches(paths: Paths, ino: int, *, plus: bool) -> AsyncGenerator[list[
         files.listings.releasedir(ino, fh)
 
 
-async def listing_with_attributes(paths: Paths, directory: Attr) -> list[DirItem]:
+async def listing_with_attributes(paths: Paths, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
     """Either all entries have attributes, or the caller may see none."""
-    items = await listing(paths, directory)
+    items = await listing(paths, directory, prefix)
     try:
         await paths.require(directory, os.X_OK)
     except FsError as error:

@@ -156,10 +156,11 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             found = [await self._info(path)]
         return found if detail else [one["name"] for one in found]
 
-    async def _entries(self, path: str) -> list[Info]:
+    async def _entries(self, path: str, prefix: str = "") -> list[Info]:
         """A link to a file counts as that file. Other links have the type `link`, so that no search runs in circles."""
         async with self._at(path) as (volume, inner):
-            found = [_info_of(f"{path}/{one.name}", one.stat(), one.is_symlink()) for one in await volume.scandir(inner)]
+            entries = await volume.scandir(inner, prefix=prefix)
+            found = [_info_of(f"{path}/{one.name}", one.stat(), one.is_symlink()) for one in entries]
 
         async def follow(link: Info) -> None:
             with contextlib.suppress(OSError):
@@ -182,7 +183,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
         async def add(directory: str) -> None:
             with contextlib.suppress(*_MISSING):  # it was removed meanwhile
-                found.extend(one for one in await self._entries(directory) if one["name"].startswith(f"{path}/{prefix}"))
+                found.extend(await self._entries(directory, prefix if directory == path else ""))
 
         listed = 0
         while listed < len(found) and depth != maxdepth:

@@ -81,10 +81,10 @@ def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[
     connect = functools.partial(_connect, own)
     if protocol == "s3":
         from keelfs.gateway.s3.app import S3Gateway
-        from keelfs.gateway.s3.call import Memory
+        from keelfs.gateway.s3.uploads import Uploads
 
-        memories = Tenants(keys, connect, lambda _: Memory())
-        return S3Gateway(memories), memories
+        uploads = Tenants(keys, connect, lambda _: Uploads())
+        return S3Gateway(uploads), uploads
     from keelfs.gateway.webdav.app import DavApp, WebDavGateway
 
     shares = Tenants(keys, connect, DavApp)

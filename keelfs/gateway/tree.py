@@ -19,8 +19,9 @@ import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from keelfs.api.entries import batches
+from keelfs.api.entries import NameOrder, place
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
+from keelfs.api.parallel import for_each
 from keelfs.api.paths import Paths, is_directory
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.errors import FsError
@@ -28,7 +29,8 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from keelfs.client.files.locks import LAST, LOCK_RECORD
 from keelfs.client.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
-from keelfs.client.operations import FIXED_FL, LockRange
+from keelfs.client.operations import FIXED_FL, DirItem, LockRange
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -47,8 +49,9 @@ STAGED_S: Final = 60  # a hidden name of `link_over` that is older has been left
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 _UMASK: Final = 0o022
-#: The types of entries that a gateway shows, and what follows their names in a listing.
-_SHOWN: Final = {stat.S_IFREG >> 12: b"", stat.S_IFDIR >> 12: b"/"}
+#: The types of entries that a gateway shows.
+_SHOWN: Final = (stat.S_IFREG >> 12, stat.S_IFDIR >> 12)
+_LOOKUPS: Final = 256  # at a time
 
 
 def is_name(name: bytes) -> bool:
@@ -155,16 +158,43 @@ class Tree:
         await self._paths.require(parent, os.X_OK)
         return await result_of(self._files.names.lookup(parent.ino, name, self._caller))
 
-    async def names(self, directory: Attr, most: int) -> list[bytes]:
-        """In no order; those of directories end with a slash. Stops soon after `most`."""
+    async def names(self, directory: Attr) -> NameOrder:
+        """For `first`."""
         await self._paths.require(directory, os.R_OK)
-        found: list[bytes] = []
-        async with contextlib.aclosing(batches(self._paths, directory.ino, plus=False)) as listing:
-            while len(found) < most and (items := await anext(listing, None)) is not None:
-                found += [item.name + _SHOWN[item.type] for item in items if item.type in _SHOWN and is_name(item.name)]
-                for name in [item.name for item in items if item.name.startswith(STAGED)]:
-                    await self._sweep(directory, name)
-        return found
+        return NameOrder(self._paths, directory.ino)
+
+    async def first(self, directory: Attr, names: NameOrder, start: bytes) -> DirItem | None:
+        """Like `NameOrder.first`, among the entries that exist here."""
+        while (item := await names.first(start)) is not None and not (item.type in _SHOWN and is_name(item.name)):
+            if item.name.startswith(STAGED):
+                await self._sweep(directory, item.name)
+            start = place(item) + b"\0"
+        return item
+
+    async def is_empty(self, directory: Attr) -> bool:
+        return await self.first(directory, await self.names(directory), b"") is None
+
+    async def listed(self, directory: Attr, item: DirItem) -> Attr | None:
+        """Like `child`, for an entry of a listing."""
+        await self._paths.require(directory, os.X_OK)
+        return item.attr or await self.child(directory, item.name)
+
+    async def members(self, directory: Attr, most: int, *, files: bool = True) -> dict[bytes, Attr]:
+        """The subdirectories, and with `files` the files, by name. ENOSPC if they are more than `most`."""
+        names, items, start = await self.names(directory), list[DirItem](), b""
+        while (item := await self.first(directory, names, start)) is not None:
+            start = place(item) + b"\0"
+            if files or item.type == DIRECTORY_TYPE:
+                items.append(item)
+            if len(items) > most:
+                raise FsError(errno.ENOSPC, f"this request cannot list a directory with more than {most} names")
+        found: dict[bytes, Attr | None] = dict.fromkeys([item.name for item in items])
+
+        async def describe(item: DirItem) -> None:
+            found[item.name] = await self.listed(directory, item)
+
+        await for_each(items, describe, _LOOKUPS)
+        return {name: attr for name, attr in found.items() if attr is not None}
 
     async def _sweep(self, directory: Attr, name: bytes) -> None:
         """Remove a hidden name that `link_over` has left. If its client was only slow, the rename fails."""

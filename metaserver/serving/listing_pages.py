@@ -102,6 +102,22 @@ def _add_entries(
     return linked
 
 
+def add_page(response: meta_pb2.Response, page: reads.Page, hidden_among: _Hidden) -> tuple[list[int], int]:
+    """Like `ListingPages.answer`, for a page that is not to be kept."""
+    return _add(response, _with_hidden(page, hidden_among))
+
+
+def _add(response: meta_pb2.Response, read: _Read) -> tuple[list[int], int]:
+    response.eof, size = read.page.eof, sum([len(one.name) + _ENTRY_BYTES for one in read.page.entries])
+    return _add_entries(response, read.page, read.hidden), size
+
+
+def _with_hidden(page: reads.Page, hidden_among: _Hidden) -> _Read:
+    ino = page.directory.ino
+    apart = frozenset([one.ino for _, _, _, one in page.entries if one and (one.is_dir or one.parent != ino)])
+    return _Read(page, apart, hidden_among(apart))
+
+
 def _encode(read: reads.Page, apart: frozenset[int], hidden: frozenset[int]) -> _Page:
     response, entries = meta_pb2.Response(), read.entries
     linked = _add_entries(response, read, hidden)
@@ -134,8 +150,7 @@ class ListingPages:
         if page is None:
             read = self._read(key, hidden_among)
             if len(read.page.entries) < ENTRIES_MIN or namespace.is_list(key.ino) or not self._is_asked_again(key):
-                response.eof, size = read.page.eof, sum([len(one.name) + _ENTRY_BYTES for one in read.page.entries])
-                return _add_entries(response, read.page, read.hidden), size
+                return _add(response, read)
             self._keep(key, page := _encode(*read))
         if not packed_limit:
             response.MergeFromString(page.encoded)
@@ -176,9 +191,7 @@ class ListingPages:
         return _add_entries(response, page, hidden, chunks), size + sum([len(one.name) + _ENTRY_BYTES for one in page.entries])
 
     def _read(self, key: PageKey, hidden_among: _Hidden) -> _Read:
-        page = reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs)
-        apart = frozenset([one.ino for _, _, _, one in page.entries if one and (one.is_dir or one.parent != key.ino)])
-        return _Read(page, apart, hidden_among(apart))
+        return _with_hidden(reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs), hidden_among)
 
     def _kept(self, key: PageKey, hidden_among: _Hidden) -> _Page | None:
         page = self._pages.get(key)

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
-from keelfs.core import reads
+from keelfs.core import name_order, reads
 from keelfs.core.codec import KeptAccount
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -35,7 +35,7 @@ from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
-from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey
+from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
@@ -213,7 +213,10 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
     key = PageKey(ino, m.after, page_limit(stream, m), m.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)
-    if m.first_chunks and m.attrs:
+    if m.HasField("from_name"):
+        page, response.next_name = name_order.page(query.txn, directory, unlisted, m.from_name, key.limit, m.attrs)
+        linked, size = add_page(response, page, hidden_among)
+    elif m.first_chunks and m.attrs:
         linked, size = query.pages.answer_with_chunks(response, key, hidden_among)
     else:
         linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)

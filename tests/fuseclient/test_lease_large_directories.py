@@ -69,6 +69,18 @@ async def test_a_writer_adds_and_removes_files_with_few_requests(both: Scene, lo
     assert await both.one.holds("d")
 
 
+@pytest.mark.parametrize("directory", ["d", "whole"])
+async def test_a_listing_by_name_has_the_changes_of_the_leaseholder(both: Scene, directory: str) -> None:
+    await both.one.mkdir("whole")
+    for name in ("z", "y", "x"):
+        await both.one.write(f"{directory}/{name}", b"data")
+    await both.one.unlink(f"{directory}/y")
+    for mount in (both.one, both.two):
+        assert await both.one.holds(directory)
+        items, following = await mount.fs.listings.by_name(await both.one.ino(directory), b"p", 9)
+        assert ([(one.name, one.attr.fields.size) for one in items], following) == ([(b"x", 4), (b"z", 4)], None)
+
+
 async def test_a_load_brings_back_no_entry_that_the_journal_has_removed(both: Scene) -> None:
     both.store.open.clear()
     await both.one.write("d/waits for its pack", bytes(9000))

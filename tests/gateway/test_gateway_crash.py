@@ -87,6 +87,6 @@ async def test_link_and_rename_leave_together_during_other_uploads_and_listings_
         assert sent[sent.index("link") + 1] == "rename"
         for age_s, count in ((3600, 2), (-3600, 1)):
             monkeypatch.setattr(tree_module, "STAGED_S", age_s)
-            assert (await tree.names(top, 10), len(everything_in(folder))) == ([b"k"], count)
+            assert ([*await tree.members(top, 10)], len(everything_in(folder))) == ([b"k"], count)
     finally:
         await client.close()

@@ -77,7 +77,8 @@ def test_two_sites_agree_on_a_conditional_write(keys: Keys, s3: Any, folder: Pat
             newer = s3.put_object(Bucket=bucket, Key="k", Body=b"two", IfMatch=etag)["ETag"]
             with refused("PreconditionFailed"):
                 away.put_object(Bucket=bucket, Key="k", Body=b"lost", IfMatch=etag)
-            away.put_object(Bucket=bucket, Key="k", Body=b"three", IfMatch=newer)
+            newest = away.put_object(Bucket=bucket, Key="k", Body=b"three", IfMatch=newer)["ETag"]
+            assert [one["ETag"] for one in away.list_objects_v2(Bucket=bucket)["Contents"]] == [newest]
     assert (folder / "k").read_bytes() == b"three"
 
 
@@ -102,7 +103,7 @@ def _figures(pid: int) -> tuple[float, int]:
 @pytest.mark.fuse
 @pytest.mark.timeout(1800)
 def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) -> None:
-    """With -s, prints the figures of docs/reference/gateway.md. KEELFS_TEST_KEYS gives another number of keys."""
+    """With -s, prints what it costs. KEELFS_TEST_KEYS gives another number of keys."""
     count = int(os.environ.get("KEELFS_TEST_KEYS", 1_000_000))
     with Cluster(home) as cluster:
         cluster.start()

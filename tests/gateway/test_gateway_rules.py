@@ -18,6 +18,8 @@ import pytest
 import uvicorn
 
 from keelfs.base.errors import ClientError, FsError
+from keelfs.client.operations import DirItem
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.gateway import serving, tenants
 from keelfs.gateway.keys import read_keys
 from keelfs.gateway.s3 import listing, uploads
@@ -94,19 +96,13 @@ def test_xml_that_costs_far_more_than_its_size_is_refused(xml: str) -> None:
 
 async def test_a_key_with_many_parts_does_not_break_the_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "is_directory", lambda _: True)
-    bucket, names = AsyncMock(), AsyncMock()
+    bucket, subdirectory = AsyncMock(), DirItem(b"a", 2, DIRECTORY_TYPE, 3, None)
     bucket.directory_record.side_effect = lambda _, is_empty: Mock() if is_empty else None
-    names.of.side_effect = [[b"a/"]] * 512 + [[]]
-    page = listing.Page(bucket, names, "", 0, b"", b"", b"", 10)
+    bucket.tree.names.side_effect = range(513)
+    bucket.tree.first.side_effect = lambda _, depth, start: subdirectory if depth < 512 and start <= b"a/" else None
+    page = listing.Page(bucket, b"", b"", b"", 10)
     await page.fill()
     assert [one.key for one in page.objects] == [b"a/" * 512]
-
-
-def test_a_continuation_token_from_the_future_starts_a_new_listing() -> None:
-    names = listing.SortedNames()
-    stamp = names.begin()
-    assert names.begin(stamp) == stamp
-    assert names.begin(stamp + "000") not in (stamp, stamp + "000")
 
 
 #: The two examples of Amazon's reference: the signatures of the request and of its three chunks, and the trailer.

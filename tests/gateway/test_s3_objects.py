@@ -237,13 +237,23 @@ def test_listings_equal_those_of_a_sorted_list(s3: Any, folder: Path, bucket: st
     assert [one["Key"] for page in pages for one in page["Contents"]] == every
 
 
-def test_only_the_first_page_reads_a_changed_directory_again(s3: Any, folder: Path, bucket: str) -> None:
+def test_each_page_shows_the_directory_as_it_is_then(s3: Any, folder: Path, bucket: str) -> None:
     for name in "abd":
         (folder / name).touch()
     token = s3.list_objects_v2(Bucket=bucket, MaxKeys=1)["NextContinuationToken"]
     (folder / "b").rename(folder / "c")
-    assert [one["Key"] for one in s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]] == ["d"]
-    assert keys_of(s3, bucket, StartAfter="a") == ["c", "d"]
+    assert [one["Key"] for one in s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]] == ["c", "d"]
+
+
+def test_a_listing_goes_on_behind_more_hidden_names_than_a_page_of_the_servers_has(s3: Any, folder: Path, bucket: str) -> None:
+    for name in ("a", "empty"):
+        (folder / name).mkdir()
+        for number in range(20):
+            (folder / name / os.fsdecode(b"-%d\xff" % number)).touch()
+            (folder / name / f"-{number}").symlink_to("k")
+    for name in ("a/k", "a.txt", "a0"):
+        (folder / name).touch()
+    assert keys_of(s3, bucket, PaginationConfig={"PageSize": 1}) == ["a.txt", "a/k", "a0", "empty/"]
 
 
 def test_a_quota_refuses_an_object_and_nothing_stays(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:

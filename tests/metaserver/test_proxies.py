@@ -210,6 +210,17 @@ async def test_a_listing_at_a_proxy_omits_attributes_that_its_lease_does_not_cov
     assert file in [one.ino for one in reader.told("inval_inode")]
 
 
+async def test_a_listing_by_name_at_a_proxy_recalls_the_directory_and_omits_the_same_attributes(site: Site) -> None:
+    holder, reader = await site.mount(site.leader, leases=True), await site.mount(site.followers[0])
+    leased = await holder.mkdir(b"leased")
+    await holder.create(b"a0", leased), await holder.mkdir(b"a", leased), await holder.create(b"a.txt", leased)
+    first = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=b"", limit=2))
+    assert leased in [one.ino for one in holder.told("recall")]
+    rest = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=first.next_name))
+    found = [(one.name, bool(one.attr)) for one in (*first.entries, *rest.entries)]
+    assert (found, first.eof, rest.eof) == ([(b"a.txt", True), (b"a", False), (b"a0", True)], False, True)
+
+
 async def test_a_file_that_the_leader_has_shown_is_watched_at_the_proxy(site: Site) -> None:
     author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
     file = ino_of(await author.create(b"f"))

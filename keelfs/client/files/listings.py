@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr, parent_of
+from keelfs.client.attr import Attr, parent_of, parse
 from keelfs.client.cache.directory import END, Directory
 from keelfs.client.cache.lookahead import Lookahead
 from keelfs.client.files.access_times import AccessTimes
@@ -207,6 +207,18 @@ class Listings:
                 self._learn(entry.ino, entry.attr, tick)
         items, _ = self._serve(handle, directory, cookie, True)
         return items
+
+    async def by_name(self, ino: int, start: bytes, limit: int) -> tuple[list[DirItem], bytes | None] | None:
+        """A page in name order (core/name_order.py), which is not cached, and the start of the next one, if any. Some entries
+        may lack attributes. None: the server has version 0.2, and no such order."""
+        response = await self._meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, from_name=start, limit=limit, attrs=True)))
+        if not response.HasField("next_name"):
+            return None
+        items = []
+        for entry in response.entries:
+            attr = self._attrs.get(entry.ino) or (parse(entry.attr) if entry.attr else None)
+            items.append(DirItem(entry.name, entry.ino, entry.type, entry.cookie, attr and self._cache.local(attr)))
+        return items, None if response.eof else response.next_name
 
     # handing out
 

@@ -135,7 +135,7 @@ class Router:
         answer = local_reads.ANSWERS.get(kind)
         if answer is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
             return None
-        if kind == "readdir" and message.ino in self.state.partial.rests:
+        if kind == "readdir" and (message.ino in self.state.partial.rests or message.HasField("from_name")):
             return None
         try:
             response = answer(self.state.store, message)

@@ -120,6 +120,19 @@ class WithSnapshots:
         kind, upper = prefix[:1], prefix[1:3]
         return ((_renumbered(key, upper), self._shown(view, number, kind, value)) for key, value in pairs)
 
+    def names(self, number: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The names of a directory that are greater than `after`, with their entries. Each step takes a bounded time, and may
+        yield an empty entry for a name that the directory lacks."""
+        slot, ino = split(number)
+        if slot == _LIST and (directory := self._live(ino)) is not None:
+            prefix = keys.snapshot_name(directory.volume, ino, b"")
+            names = (key[len(prefix) :] for key, _ in self._txn.scan(prefix, prefix + after))
+            return ((name, self._in_list(ino, keys.dentry(number, name)) or b"") for name in names)
+        if not slot or (view := self.view_of(number)) is None:
+            return ((key[9:], value) for key, value in self._txn.scan(keys.dentries(number), keys.dentry(number, after)))
+        pairs = view.dentries(ino, keys.dentry(ino, after))
+        return ((key[9:], value and self._shown(view, number, keys.DENTRY, value)) for key, value in pairs)
+
     def may_be_live(self, ino: int) -> bool:
         """Like `is_live`, but also true for a live inode above INO_BITS. Restores and promotions can skip that far."""
         return is_live(ino) or self._get(keys.inode(ino)) is not None

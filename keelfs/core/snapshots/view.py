@@ -48,8 +48,7 @@ class SnapshotView:
         txn, kind = self._txn, key[0]
         if kind not in history.KINDS:
             return txn.get(key)
-        found = history.find_version(txn, key, self._number) if self._has_changed(key) else None
-        value = txn.get(key) if found is None else history.saved_value(found[1])
+        value = self._saved_or_live(key) if self._has_changed(key) else txn.get(key)
         if value is not None and kind in keys.INODE:
             return value if codec.inode_version(value) <= self._version else None
         if value is not None and kind in history.ENTRIES:
@@ -75,6 +74,17 @@ class SnapshotView:
                 return pairs
         return (pair for pair in pairs if self._has_entry(directory, *pair))
 
+    def dentries(self, ino: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like a scan of a directory's entries by name, but each step takes a bounded time. Millions of names that the snapshot
+        lacks may lie between two that it has, so it yields those too, with empty values."""
+        prefix, directory = keys.dentries(ino), self._directory(ino)
+        if directory is None:
+            return iter(())
+        pairs = self._txn.scan(prefix, after)
+        if self._has_changed(prefix):
+            pairs = merge(((key, value or b"") for key, value in self._saved(prefix, after)), pairs)
+        return ((key, value if value and self._has_entry(directory, key, value) else b"") for key, value in pairs)
+
     def inode(self, ino: int) -> Inode | None:
         value = self.get(keys.inode(ino))
         return None if value is None else codec.decode_inode(ino, value)
@@ -83,6 +93,10 @@ class SnapshotView:
         """Whether the inode of this key has changed since the snapshot."""
         value = self._txn.get(keys.HISTORY + key[1:9])
         return value is not None and history.newest_of(value) >= self._number
+
+    def _saved_or_live(self, key: bytes) -> bytes | None:
+        found = history.find_version(self._txn, key, self._number)
+        return self._txn.get(key) if found is None else history.saved_value(found[1])
 
     def _directory(self, ino: int) -> _Directory | None:
         if self._last[0] != ino:
@@ -103,10 +117,11 @@ class SnapshotView:
         return codec.inode_is_plain(inode) or not marks(codec.decode_inode(ino, inode)) & directory.left_out
 
     def _saved(self, prefix: bytes, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """The keys that this snapshot does not read live, with their values. None: the key did not exist.
+        """The keys that this snapshot does not read live, with their values. None: the key did not exist. Among the
+        versions of older snapshots it also yields a live key now and then, so that the caller can stop.
 
         Versions are sorted by key, then by number, so each key's first one from `wanted` on counts. `last` is the last key that
-        is done. `start` is where the next search begins: at this key's wanted version, or behind all its versions."""
+        is done. `start` is where the next search begins: behind all versions of that key."""
         wanted, last = self.snapshot.number, max(after, prefix[:-1])
         if not last.startswith(prefix) and last > prefix:
             return
@@ -119,5 +134,8 @@ class SnapshotView:
                     last, skipped = key, 0
                     yield key, history.saved_value(value)
                 elif (skipped := skipped + 1) > _SKIPPED_MAX:
-                    start = keys.version(key, wanted - 1 if key > last else keys.U64_MAX)
+                    if key > last:
+                        last = key
+                        yield key, self._saved_or_live(key)
+                    start = keys.version(key, keys.U64_MAX)
                     break

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from starlette.types import Receive, Scope, Send
 
-    from keelfs.gateway.s3.call import Memory
+    from keelfs.gateway.s3.uploads import Uploads
     from keelfs.gateway.tenants import Tenants
 
 log = get_logger(__name__)
@@ -102,7 +102,7 @@ def handler_of(request: Request, bucket: bytes, key: bytes) -> Callable[[Call], 
 
 
 class S3Gateway:
-    def __init__(self, tenants: Tenants[Memory], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, tenants: Tenants[Uploads], clock: Callable[[], float] = time.time) -> None:
         self._tenants = tenants
         self._clock = clock
 
@@ -145,8 +145,8 @@ class S3Gateway:
         notes_of(scope).operation = handler.__name__
         stack.enter_context(tenant.admitted())
         body = Body(request.headers_with_checksums, receive, claim.payload, signer)
-        tree, memory = await tenant.connected()
-        return await handler(Call(request, body, tenant.key, tree, memory, bucket, key, now_s, time.monotonic(), stack))
+        tree, uploads = await tenant.connected()
+        return await handler(Call(request, body, tenant.key, tree, uploads, bucket, key, now_s, time.monotonic(), stack))
 
 
 async def _stream(scope: Scope, send: Send, reply: Reply) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import errno
 import re
@@ -12,11 +11,13 @@ from urllib.parse import quote
 from keelfs.client.attr import Attr
 from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.listing import NAMES_MAX, Page
+from keelfs.gateway.s3.listing import Page
 from keelfs.gateway.s3.request import Reply, document, elements, nested, timestamp
 from keelfs.gateway.tree import ignoring
 
 PAGE_MAX: Final = 1000
+BUCKETS_MAX: Final = 1_000_000
+_TOKEN: Final = b" "  # before the key. A 0.2 gateway behind the same balancer writes a stamp before it
 _CONFIGURATION_MAX: Final = 64 << 10
 _BUCKET: Final = re.compile(rb"(?![0-9]+(\.[0-9]+){3}$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
@@ -29,17 +30,11 @@ async def _top(call: Call) -> Attr:
 
 async def list_buckets(call: Call) -> Reply:
     top = await _top(call)
-    found: dict[bytes, Attr | None] = {call.access.bucket.encode(): top}
-    if not call.access.bucket:
-        names = sorted(name[:-1] for name in await call.tree.names(top, NAMES_MAX) if name.endswith(b"/"))
-        found = {}
-        for at in range(0, len(names), PAGE_MAX):
-            some = names[at : at + PAGE_MAX]
-            found |= zip(some, await asyncio.gather(*(call.tree.child(top, name) for name in some)), strict=True)
+    found = {call.access.bucket.encode(): top} if call.access.bucket else await call.tree.members(top, BUCKETS_MAX, files=False)
     buckets = (
         nested("Bucket", elements(Name=name, CreationDate=timestamp(attr.fields.btime_ns / 1e9)))
-        for name, attr in found.items()
-        if attr is not None and name.startswith(call.request.query.get("prefix", "").encode())
+        for name, attr in sorted(found.items())
+        if name.startswith(call.request.query.get("prefix", "").encode())
     )
     return document("ListAllMyBucketsResult", [call.owner(), nested("Buckets", *buckets)])
 
@@ -62,9 +57,9 @@ async def delete_bucket(call: Call) -> Reply:
     if not (await call.bucket()).top:
         raise S3Error("AccessDenied", "the bucket is the directory of this access key")
     await call.tree.remove_directory(await _top(call), call.bucket_name)
-    for upload in call.memory.uploads.of_bucket(call.bucket_name):
+    for upload in call.uploads.of_bucket(call.bucket_name):
         async with upload.turn:
-            call.memory.uploads.end(upload)
+            call.uploads.end(upload)
     return Reply(204)
 
 
@@ -97,14 +92,14 @@ async def _list_objects_v2(call: Call) -> Reply:
     query = call.request.query
     token, start = query.get("continuation-token"), query.get("start-after")
     try:
-        stamp, _, last = base64.urlsafe_b64decode(token).decode().partition(" ") if token else ("", "", start or "")
+        last = base64.urlsafe_b64decode(token).decode().partition(" ")[2] if token else start or ""
     except ValueError as error:
         raise S3Error("InvalidArgument", "the continuation token is not from this gateway") from error
-    page = await _page(call, last.encode(), stamp)
+    page = await _page(call, last.encode())
     more = elements(
         KeyCount=len(page.objects) + len(page.prefixes),
         ContinuationToken=token,
-        NextContinuationToken=base64.urlsafe_b64encode(f"{page.stamp} ".encode() + page.last) if page.is_truncated else None,
+        NextContinuationToken=base64.urlsafe_b64encode(_TOKEN + page.last) if page.is_truncated else None,
         StartAfter=None if start is None else shown(call, start.encode()),
     )
     return _result("ListBucketResult", call, page, more, "Contents", call.owner() if query.get("fetch-owner") == "true" else "")
@@ -125,11 +120,11 @@ def shown(call: Call, key: bytes) -> str:
     return quote(key) if "encoding-type" in call.request.query else key.decode()
 
 
-async def _page(call: Call, last: bytes, stamp: str = "") -> Page:
-    query, names = call.request.query, call.memory.sorted_names
+async def _page(call: Call, last: bytes) -> Page:
+    query = call.request.query
     most = min(call.request.number("max-keys", PAGE_MAX), PAGE_MAX)
     prefix, delimiter = query.get("prefix", "").encode(), query.get("delimiter", "").encode()
-    page = Page(await call.bucket(), names, names.begin(stamp), call.monotonic_s, prefix, delimiter, last, most)
+    page = Page(await call.bucket(), prefix, delimiter, last, most)
     await page.fill()
     return page
 

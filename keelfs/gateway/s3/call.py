@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.listing import SortedNames
 from keelfs.gateway.s3.request import elements, nested
-from keelfs.gateway.s3.uploads import Uploads
 
 if TYPE_CHECKING:
     from contextlib import ExitStack
@@ -17,19 +15,8 @@ if TYPE_CHECKING:
     from keelfs.gateway.keys import AccessKey
     from keelfs.gateway.s3.body import Body
     from keelfs.gateway.s3.request import Request
+    from keelfs.gateway.s3.uploads import Uploads
     from keelfs.gateway.tree import Tree
-
-
-@dataclass(frozen=True, slots=True)
-class Memory:
-    """What the gateway keeps for one access key between requests."""
-
-    uploads: Uploads = field(default_factory=Uploads)
-    sorted_names: SortedNames = field(default_factory=SortedNames)
-
-    def expire(self, now_s: float) -> None:
-        self.uploads.expire(now_s)
-        self.sorted_names.expire(now_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +25,7 @@ class Call:
     body: Body
     access: AccessKey
     tree: Tree
-    memory: Memory
+    uploads: Uploads
     bucket_name: bytes
     key: bytes
     now_s: float

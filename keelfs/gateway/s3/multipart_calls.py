@@ -26,13 +26,13 @@ _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
 
 
 def _upload(call: Call) -> Upload:
-    return call.memory.uploads.get(call.request.query["uploadId"], call.bucket_name, call.key, call.monotonic_s)
+    return call.uploads.get(call.request.query["uploadId"], call.bucket_name, call.key, call.monotonic_s)
 
 
 async def create_upload(call: Call) -> Reply:
     bucket = await call.bucket()
     (await bucket.unnamed(call.key)).close()  # a bad key or a missing right fails now
-    upload = call.memory.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s, call.monotonic_s)
+    upload = call.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s, call.monotonic_s)
     return document("InitiateMultipartUploadResult", [elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id)])
 
 
@@ -44,7 +44,7 @@ async def upload_part(call: Call) -> Reply:
         etag, checksums = (await _copy_into(call, file), {}) if is_copy else await receive_into(call, file)
         await file.sync()
         async with upload.turn:
-            call.memory.uploads.add(_upload(call), part_number, Part(file, etag, checksums))
+            call.uploads.add(_upload(call), part_number, Part(file, etag, checksums))
         stack.pop_all()
     if is_copy:
         return document("CopyPartResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{etag}"')])
@@ -96,9 +96,9 @@ async def _complete(call: Call, bucket: Bucket, upload: Upload, listed: list[Ele
             headers, sizes = upload.headers | await _checksums(call, file), parts_of(part.file.size for part in parts)
             made = Record(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
             made = await bucket.publish(file, call.key, made, bucket.condition(asked))
-            call.memory.uploads.end(upload)
+            call.uploads.end(upload)
             return made
-        call.memory.uploads.end(upload)
+        call.uploads.end(upload)
         raise S3Error("NoSuchUpload", "the parts were lost when the gateway's session ended; upload again")
 
 
@@ -135,7 +135,7 @@ async def _checksums(call: Call, file: File) -> dict[str, str]:
 async def abort_upload(call: Call) -> Reply:
     await call.bucket()
     async with _upload(call).turn:
-        call.memory.uploads.end(_upload(call))
+        call.uploads.end(_upload(call))
     return Reply(204)
 
 
@@ -170,9 +170,7 @@ async def list_uploads(call: Call) -> Reply:
         (query.get("key-marker", "").encode(), query.get("upload-id-marker") or "~"),
     )
     found = [
-        one
-        for one in call.memory.uploads.of_bucket(call.bucket_name)
-        if one.key.startswith(prefix) and (one.key, one.id) > after
+        one for one in call.uploads.of_bucket(call.bucket_name) if one.key.startswith(prefix) and (one.key, one.id) > after
     ]
     inner = [elements(Bucket=call.bucket_name, Prefix=shown(call, prefix), MaxUploads=most, IsTruncated=0 < most < len(found))]
     if 0 < most < len(found):

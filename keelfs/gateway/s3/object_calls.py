@@ -47,7 +47,7 @@ async def _object(call: Call, bucket: Bucket, key: bytes, *, opened: bool) -> tu
         return file.attr, await record_of(call.tree, file.attr), file
     found = await bucket.find(key)
     if found is not None and key.endswith(b"/"):
-        own = await bucket.directory_record(found, is_empty=not await call.tree.names(found, 1))
+        own = await bucket.directory_record(found, is_empty=await call.tree.is_empty(found))
         if own is not None:
             return found, own, None
     elif found is not None and not opened:

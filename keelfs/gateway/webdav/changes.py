@@ -18,13 +18,6 @@ PROPERTIES: Final = b"user.webdav"
 MEMBERS_MAX: Final = 100_000
 
 
-async def members(tree: Tree, directory: Attr) -> list[tuple[bytes, Attr]]:
-    names = [name.removesuffix(b"/") for name in await tree.names(directory, MEMBERS_MAX + 1)]
-    if len(names) > MEMBERS_MAX:
-        raise FsError(errno.ENOSPC, f"WebDAV cannot list a directory with more than {MEMBERS_MAX} names")
-    return [(name, attr) for name in names if (attr := await tree.child(directory, name)) is not None]
-
-
 async def parent_of(tree: Tree, names: Names) -> Attr:
     if not names:
         raise FsError(errno.EPERM, "the top directory cannot be changed")
@@ -55,7 +48,7 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
     if not is_directory(attr):
         await tree.remove(parent, names[-1], condition)
         return
-    for name, member in await members(tree, attr):
+    for name, member in (await tree.members(attr, MEMBERS_MAX)).items():
         # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
         await asyncio.create_task(remove(tree, (*names, name), member))
     await tree.remove_directory(parent, names[-1])
@@ -80,7 +73,7 @@ async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, d
     parent = await parent_of(tree, target)
     if is_directory(attr):
         await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
-        for name, member in await members(tree, attr) if deep else ():
+        for name, member in (await tree.members(attr, MEMBERS_MAX)).items() if deep else ():
             await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True))  # as in `remove`
         return
     with await tree.open(attr) as source, await tree.unnamed(parent) as file:

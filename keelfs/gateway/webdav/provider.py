@@ -218,8 +218,8 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
 
     def get_member_list(self) -> list[_Resource]:
         """Leaves out names with control characters, which XML cannot hold."""
-        found = self.provider.run(changes.members(self.provider.tree, self.attr))
-        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found]
+        found = self.provider.run(self.provider.tree.members(self.attr, changes.MEMBERS_MAX))
+        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found.items()]
 
     def get_member_names(self) -> list[str]:
         return [one.path.rpartition("/")[2] for one in self.get_member_list()]

@@ -1,0 +1,12 @@
+"""The benchmark of listings, in a tiny run."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench import listings
+
+
+@pytest.mark.soak
+def test_a_tiny_run_checks_its_pages() -> None:
+    assert listings.main(["--keys=4000", "--rounds=2"]) == 0
