@@ -13,8 +13,9 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from keelfs.core import footprint, keys, reads
+from keelfs.core import footprint, keys, name_order, reads
 from keelfs.core.data import digests
+from keelfs.core.entry import ROOT
 from keelfs.core.model import NAME_MAX
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.space import quotas
@@ -41,7 +42,10 @@ def _lookup(txn: ReadTxn, _: Stream, m: pb.Lookup) -> None:
     reads.lookup(txn, m.parent, m.name)
 
 
-def _readdir(txn: ReadTxn, stream: Stream, m: pb.ReadDir) -> None:
+def _readdir(txn: WithSnapshots, stream: Stream, m: pb.ReadDir) -> None:
+    if m.HasField("from_name"):
+        name_order.page(txn, *reads.listable(txn, m.ino, ROOT), m.from_name, page_limit(stream, m), m.attrs)
+        return
     for entry in reads.readdir(txn, m.ino, m.after, page_limit(stream, m), m.attrs).entries:
         if m.first_chunks and entry.inode is not None and entry.inode.is_reg:
             first_chunk(txn, entry.inode)
@@ -74,7 +78,7 @@ def _change(kind: str, txn: ReadTxn, _: Stream, m: Any) -> None:
         _above(txn, inode.ino if inode.is_dir else inode.parent)
 
 
-_Row = Callable[[ReadTxn, Stream, Any], object]
+_Row = Callable[[WithSnapshots, Stream, Any], object]
 
 #: Other requests of the stream may overtake these.
 READS: Final[dict[str, _Row]] = {

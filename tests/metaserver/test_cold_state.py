@@ -148,6 +148,17 @@ async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path,
 
 
 @in_loop
+async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: Disk) -> None:
+    async with cold(tmp_path) as (_, peer, directories):
+        asked = partial(pb.ReadDir, ino=directories[5], attrs=True, limit=1)
+        assert not (await peer.read(readdir=asked())).errno
+        before = disk.reads
+        page = await peer.read(readdir=asked(from_name=b"f0000250"))
+        assert [one.name for one in page.entries] == [b"f0000250"]
+        assert disk.reads > before
+
+
+@in_loop
 async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
 
