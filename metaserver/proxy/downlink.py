@@ -83,7 +83,8 @@ class Downlinks:
     async def applied(self) -> None:
         """Return when every proxy has applied what this node has, or has lost its lease."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        seq = -next(self.acknowledgements.own_seqs)  # the proxy knows no such change, so it answers when it gets here
+        # Positive, so that `_Watcher.awaited` sends it. The proxy knows no such change, so it answers when it gets here.
+        seq = -next(self.acknowledgements.own_seqs)
         self.acknowledgements.notified(0, seq, self.watchers)
         self.acknowledgements.answer(0, seq, partial(settle, done, None))
         await done
@@ -108,7 +109,8 @@ class _Watcher(Stream):
     def notify_directory(self, ino: int) -> None: ...
 
     def awaited(self, session: int, seq: int, evicted: Sequence[int]) -> None:
-        # An administrator's change has no seq by which the proxy could find it. It waits for the end of the lease.
+        # A negative seq is the leader's own, for an administrator's change. The proxy could not find the change by it, so the
+        # change waits for the end of the lease.
         if seq > 0 or evicted:
             self._link.send(awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, evicted=evicted))
 
@@ -127,7 +129,7 @@ class _Downlink:
         self._lease_ends_s = 0.0
         self._channels: dict[int, _Channel] = {}
         self._watchers: dict[int, _Watcher] = {}  # by volume
-        self._of_volumes: dict[int, _Watcher] = {}  # those that watch a whole volume
+        self._of_volumes: dict[int, _Watcher] = {}  # by volume: second ones, which watch all of it after a failover
 
     def frame(self, frame: link_pb2.LinkFrame) -> None:
         if (ends_s := self._clock() + LEASE_S) > self._lease_ends_s:
@@ -174,6 +176,7 @@ class _Downlink:
             self._link.close()
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
+        """These sessions hold nothing, so the grace period of this new leader need not wait for them."""
         for session in filter(None, map(self._leader.sessions.get, item.vouch.numbers)):
             if session.awaited:  # otherwise it has attached since, and answers for itself
                 self._leader.leases.drop_session(session.id)
@@ -181,7 +184,7 @@ class _Downlink:
     # --- watches ---
 
     def share(self, item: link_pb2.LinkItem) -> None:
-        """The proxy has read these inodes, but here they may be on disk only."""
+        """The proxy asks for shared leases. It has the inodes in memory, but here they may be on disk only."""
         resources, read = self._leader.resources, partial(footprint.find_all, numbers=list(item.share.inodes))
         if resources.prefetcher.is_on and resources.prefetcher.would_block(partial(read, resources.store)):
             resources.prefetcher.prefetch(self, [read]).add_done_callback(lambda _: self._share(item))
@@ -211,6 +214,7 @@ class _Downlink:
             self._leader.acknowledgements.heard_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
 
     def presume(self, item: link_pb2.LinkItem) -> None:
+        """Keep these files for a lease period, in which the session's Opens arrive. `open_files.presume` returns the undo."""
         for ino in item.presume.inodes:
             asyncio.get_running_loop().call_later(LEASE_S, self._leader.open_files.presume(ino, (item.presume.session,)))
 

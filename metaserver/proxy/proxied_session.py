@@ -256,7 +256,7 @@ class ProxiedSession:
 
     def _watch(self, stream: Stream, attr: bytes) -> None:
         """The mount may cache an inode that the leader has shown it. The state here may be newer already."""
-        ino, inode = int.from_bytes(attr[:8], "little"), None
+        ino, inode = int.from_bytes(attr[:8], "little"), None  # encoded attributes begin with the number
         with contextlib.suppress(CorruptState):
             inode = footprint.find(self._proxy.txn, ino)
         if inode is not None:

@@ -5,8 +5,8 @@ thousands of mounts that must not take an attach each. So the proxy
 
 1. has every change in their volumes wait for it, which replaces the watches that the old leader had;
 2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
-3. has the other mounts attach again at once, and these at a steady pace;
-4. ends the first measure when the last of their old caches is gone.
+3. has the other mounts attach again at once, and those that it vouched for at a steady pace;
+4. ends step 1 when the last of their old caches is gone.
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
 It cannot learn of revocations then, so it stops after ALONE_S, or when it finds that it cannot follow a leader.
@@ -128,6 +128,7 @@ class ProxiedSessions:
         return self._link.get()
 
     def _without_leader(self, attach: meta_pb2.Attach, permit: Permit) -> ProxiedSession | None:
+        """Accept only a mount of a snapshot. None for a new one, which gets a session of this node. Raises AttachRefused."""
         if not attach.session and namespace.NAME in components(attach.subdir):
             return None
         record = reads.session(self._txn, attach.session) if attach.session else None
@@ -191,6 +192,8 @@ class ProxiedSessions:
         return True
 
     async def _keep(self, uplink: Uplink, leader: Member) -> None:
+        """Renew the link until it ends, and take the module's four steps. The link is put to use after two confirmations:
+        the first shows that the state here has caught up, the second that the leader has the watches of step 1."""
         clock = self._resources.clock
         volumes: set[int] = set()
 
@@ -244,7 +247,7 @@ class ProxiedSessions:
             uplink.link.send(vouch=link_pb2.Numbers(numbers=[number]))
 
     async def _return(self, count: int) -> None:
-        """Have so many of the mounts attach that the leader does not know."""
+        """Have `count` vouched mounts attach again, and end as many sessions of this node, so that they get real ones."""
         streams = (one.stream for one in self._returning.values() if one.stream is not None and one.stream.ending is None)
         for stream in list(itertools.islice(streams, count)):
             stream.end(ATTACH_AGAIN)

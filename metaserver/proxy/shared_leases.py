@@ -44,6 +44,7 @@ def is_in_snapshot(stream: Stream, ino: int) -> bool:
 
 
 def _leased_as(inode: Inode) -> int:
+    """The inode whose lease covers this one. A file with several names has no `parent`."""
     return inode.ino if inode.is_dir else inode.parent or inode.ino
 
 
@@ -66,7 +67,7 @@ class SharedLeases:
             self._link.wait(partial(again, reported), stream)
             return True
         shared, allowed = uplink.shared, (0, stream.session)
-        shown, is_unknown = [], False
+        shown, is_unknown = [], False  # `reported`: the leader has answered a Share since this read arrived
         with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
             if shared.get(ino) not in allowed:
                 shown += footprint.find_all(self._txn, [ino])

@@ -47,7 +47,7 @@ class Uplink:
         self._store = resources.store
         self._clock = resources.clock
         self._awaited = awaited
-        self._log = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=TRUSTED_S)
+        self._catch_up = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=TRUSTED_S)
         self._numbers = itertools.count(1)
         self._channels: dict[int, ChannelEnd] = {}
         self._asked: dict[int, Answered] = {}
@@ -108,7 +108,7 @@ class Uplink:
     def closed(self) -> None:
         self.shared.clear()
         self._held.clear()
-        self._log.close(ReplicationError("the link is closed"))
+        self._catch_up.close(ReplicationError("the link is closed"))
         channels, self._channels, asked, self._asked = self._channels, {}, self._asked, {}
         for end in channels.values():
             end.cut_off()
@@ -126,7 +126,7 @@ class Uplink:
             self.link.set_reading(reads=self._reads)
         if self._held and not self._is_fetching:  # followers would learn of a commit only with the next batch
             self._is_fetching = True
-            self._log.wait(self._fetched)
+            self._catch_up.wait(self._fetched)
 
     def _fetched(self, error: ReplicationError | None) -> None:
         self._is_fetching = False

@@ -35,7 +35,7 @@ from keelfs.protos import meta_pb2 as pb
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
 ABANDONED_FOR_S: Final = 60.0  # an attempt cancelled longer ago than this cannot take effect any more
-_NO_SESSION: Final = 2**63 - 1  # no session ever has this number
+_NO_SESSION: Final = 2**63 - 1  # no session ever has this number. A proxy takes it for one of its own, and asks nobody
 _NO_SESSION_AT_LEADER: Final = 2**61  # nor this one, about which a proxy has to ask the leader
 
 

@@ -19,7 +19,7 @@ LEADER: Final = "leader"
 
 #: Up to so many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
 FEW: Final = 64
-#: Beyond so many, all mounts avoid the leader.
+#: Beyond so many, mounts avoid the leader, unless all other nodes are far.
 MANY: Final = 1024
 #: A node is far if a round trip takes twice as long as to the nearest one, and so much longer. Zones of one region are near.
 _FAR_S: Final = 0.003
@@ -45,7 +45,7 @@ class Placement:
     def spreads(self) -> bool:
         """Whether the client ranks the nodes. Otherwise it looks for the leader."""
         if self.wish == LEADER or self.leader is None:
-            return self._named is not None and not self.session
+            return self._named is not None and not self.session  # the first attach tries the named node
         return self._named is not None or self.is_snapshot or self.sessions > FEW
 
     @property

@@ -18,7 +18,7 @@ from tests.sim.coherence.workload import Programs
 from tests.sim.world import Violation, World
 
 _PROGRAMS = 6
-_REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # the checker judges those of changes
+_REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # the checker judges those of changes, but not of looks
 
 
 class _Trace(logging.Handler):
