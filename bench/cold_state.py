@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench import filled_volume
+from bench.cgroups import cgroup
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
@@ -37,7 +38,6 @@ SLOWDOWN_MAX: Final = 3
 #: The server's own memory, which the limit adds to the page cache.
 PROCESS_BYTES: Final = 96 << 20
 _CACHED_NAMES: Final = 200
-_CGROUPS: Final = Path("/sys/fs/cgroup")
 _SERVER: Final = "import runpy; {}; runpy.run_module('keelfs.metaserver', run_name='__main__')"
 _NO_PREFETCH: Final = "from keelfs.metaserver.store.prefetcher import Prefetcher; Prefetcher.start = lambda self: None"
 
@@ -56,30 +56,14 @@ class Row(NamedTuple):
 
 @contextmanager
 def limited(memory_bytes: int, disk_of: Path, read_iops: int) -> Iterator[Callable[[], None]]:
-    """Cgroups of version 1 or 2. Yields a function with which a process enters them. `read_iops`: 0 for no limit."""
+    """Yields a function with which a process enters the limits. `read_iops`: 0 for no limit."""
     device = Path("/sys/dev/block/{}:{}".format(*[part(disk_of.stat().st_dev) for part in (os.major, os.minor)])).resolve()
-    disk = ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip() if read_iops else ""
-    name = f"keelfs-bench-{os.getpid()}"
-    if (_CGROUPS / "cgroup.controllers").exists():
-        (_CGROUPS / "cgroup.subtree_control").write_text("+memory +io")
-        limits = {f"{name}/memory.max": f"{memory_bytes}", f"{name}/io.max": f"{disk} riops={read_iops}"}
-    else:
-        limits = {f"memory/{name}/memory.limit_in_bytes": f"{memory_bytes}"}
-        limits[f"blkio/{name}/blkio.throttle.read_iops_device"] = f"{disk} {read_iops}"
-    files = {_CGROUPS / file: text for file, text in list(limits.items())[: 2 if read_iops else 1]}
-    groups = {file.parent for file in files}
-
-    def enter() -> None:
-        for group in groups:
-            (group / "cgroup.procs").write_text("0")
-
-    with ExitStack() as stack:
-        for group in groups:
-            group.mkdir()
-            stack.callback(group.rmdir)
-        for file, text in files.items():
-            file.write_text(text)
-        yield enter
+    v1, v2 = {"memory.limit_in_bytes": f"{memory_bytes}"}, {"memory.max": f"{memory_bytes}"}
+    if read_iops:
+        disk = ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip()
+        v1["blkio.throttle.read_iops_device"], v2["io.max"] = f"{disk} {read_iops}", f"{disk} riops={read_iops}"
+    with cgroup("cold", v1=v1, v2=v2) as enter:
+        yield lambda: enter(0)
 
 
 @contextmanager

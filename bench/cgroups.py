@@ -1,0 +1,36 @@
+"""Limits for a benchmark's processes, with cgroups of version 1 or 2. Needs root."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+_ROOT: Final = Path("/sys/fs/cgroup")
+
+
+@contextmanager
+def cgroup(name: str, *, v1: Mapping[str, str], v2: Mapping[str, str]) -> Iterator[Callable[[int], None]]:
+    """`v1`, `v2`: the text for each of that version's files. Yields a function that moves a process into the group; 0 is the
+    caller. Those processes must end before the context does."""
+    name = f"keelfs-bench-{os.getpid()}-{name}"
+    if (_ROOT / "cgroup.controllers").exists():
+        (_ROOT / "cgroup.subtree_control").write_text(" ".join(f"+{file.partition('.')[0]}" for file in v2))
+        files = {_ROOT / name / file: text for file, text in v2.items()}
+    else:
+        files = {_ROOT / file.partition(".")[0] / name / file: text for file, text in v1.items()}
+    groups = {file.parent for file in files}
+
+    def enter(pid: int) -> None:
+        for group in groups:
+            (group / "cgroup.procs").write_text(str(pid))
+
+    with ExitStack() as stack:
+        for group in groups:
+            group.mkdir()
+            stack.callback(group.rmdir)
+        for file, text in files.items():
+            file.write_text(text)
+        yield enter
