@@ -132,7 +132,8 @@ def status(
             _show_health(view, verdict)
         raise typer.Exit(verdict.level.exit_code)
     silent = {node.admin for node in view.nodes if not node.answers}  # asking one of these first would cost a long timeout
-    with admin(sorted(addresses, key=silent.__contains__), target=server) as client:
+    leading = {node.admin for node in view.nodes if node.name == view.leader}  # only the leader knows the sessions
+    with admin(sorted(addresses, key=lambda at: (at in silent, at not in leading)), target=server) as client:
         reply = client.status()
     if as_json:
         emit_json(describe(view, verdict, reply))
