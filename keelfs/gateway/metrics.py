@@ -46,7 +46,7 @@ _ROWS: Final[tuple[Metric[Gateway], ...]] = (
     Metric(
         "keelfs_gateway_connected_keys",
         "gauge",
-        "Access keys that are connected to the leader. A new key connects at its first request.",
+        "Access keys that are connected to a node. A new key connects at its first request.",
         lambda it: sum(one.is_connected for one in it.tenants.all()),
     ),
     Metric(

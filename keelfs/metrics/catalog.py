@@ -31,7 +31,7 @@ _SESSION: Final[Group[Mount, MetaClient]] = Group(
     lambda mount: mount.meta,
     (
         BUILD,
-        Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to the leader.", lambda it: it.connected),
+        Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to a node.", lambda it: it.connected),
         Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.attachment.certificate_expires_s or None),
     ),
 )
