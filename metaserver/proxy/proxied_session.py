@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -25,6 +25,7 @@ from keelfs.metaserver.proxy.link import Outlet
 from keelfs.metaserver.proxy.shared_leases import READS, is_in_snapshot, subject
 from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import DETACHED, Ending
 from keelfs.metaserver.session.open_files import OpenFiles
@@ -56,9 +57,16 @@ class Proxy:
     link: CurrentLink
     renewals: Renewals
     interest: CacheInterest
+    acknowledgements: Acknowledgements
     open_files: OpenFiles
     clock: Callable[[], float]
     count: Callable[[], int]
+
+    def presume(self, session: int, inodes: Iterable[int]) -> None:
+        """Tell the leader which of these files the session may have opened from its cache (invariant L6). It keeps them for a
+        lease period, and accepts the open even if they have left the session's grant."""
+        if (presumed := self.open_files.presumed_among(session, inodes)) and (uplink := self.link.get()) is not None:
+            uplink.link.send(presume=link_pb2.Presume(session=session, inodes=presumed))
 
 
 class Channel:
@@ -116,7 +124,6 @@ class ProxiedSession:
         self._channel = channel
         self._attached = attached
         self._unanswered: dict[int, tuple[int, bool]] = {}  # by id: the request's bytes, and whether it is one of _SHOWING
-        self._presumed: set[int] = set()  # as the leader was last told
         self._report = b""
         self._reported_s = -math.inf
         self._sent_s = proxy.clock()
@@ -156,10 +163,8 @@ class ProxiedSession:
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
         proxy, now_s = self._proxy, self.session.heard_s
-        if frame.holds_follow and (uplink := proxy.link.get()) is not None:
-            before, self._presumed = self._presumed, proxy.open_files.presumed(self.session.id)
-            if added := self._presumed - before:
-                uplink.link.send(presume=link_pb2.Presume(session=self.session.id, inodes=added))
+        if frame.holds_follow and frame.heard and self.stream is not None:
+            proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.heard))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
             self._report = frame.report
         is_report_due = bool(frame.report) and now_s >= self._reported_s + proxy.count() / _REPORTS_PER_S
@@ -217,6 +222,8 @@ class ProxiedSession:
         stream.lane.hold(size)
         self.may_lease |= kind in _LEASING
         self._may_await_lock |= kind in _LOCKING
+        if kind == "open":
+            self._proxy.presume(stream.session, [request.open.ino])
         if kind == "lookup" and (stream.guard is None or stream.guard.allows(request, kind)):
             self._proxy.interest.watch(stream, request.lookup.parent)
 

@@ -93,7 +93,9 @@ class ProxiedSessions:
         self._notices = Notices(resources.clock)
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER)
-        self._proxy = Proxy(txn, link, renewals, interest, open_files, resources.clock, self._sessions.__len__)
+        self._proxy = Proxy(
+            txn, link, renewals, interest, acknowledgements, open_files, resources.clock, self._sessions.__len__
+        )
 
     # --- mounts ---
 
@@ -103,6 +105,7 @@ class ProxiedSessions:
             if self._is_outdated:
                 raise AttachRefused(_NO_LEADER)
             return None if is_local else self._without_leader(attach, permit)
+        self._proxy.presume(attach.session, attach.open_inodes)
         channel = Channel(uplink, _opening(attach, connected, self._resources.config.name))
         try:
             first = await channel.first

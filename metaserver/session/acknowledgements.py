@@ -34,6 +34,7 @@ class _Unacknowledged:
     key: tuple[int, int]
     missing: int
     since_s: float
+    moved: Sequence[int]
     answers: list[Callable[[], None]] = field(default_factory=list)
     holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
 
@@ -77,14 +78,16 @@ class Acknowledgements:
         """How many changes lack an acknowledgement."""
         return len(self._changes)
 
-    def notified(self, session: int, seq: int, streams: Iterable[Stream], evicted: Sequence[int] = ()) -> None:
+    def notified(
+        self, session: int, seq: int, streams: Iterable[Stream], evicted: Sequence[int] = (), moved: Sequence[int] = ()
+    ) -> None:
         """An operation was applied, and its invalidations are queued in these streams. `evicted`: they prepare an exclusive
-        lease on these inodes instead."""
+        lease on these inodes instead. `moved`: the files that have lost a name."""
         now_s = self._clock()
         waiting = [one for one in streams if one.acknowledges and one.session != session and one.lease_ends_s > now_s]
         if not waiting or not seq:
             return
-        change = self._changes[session, seq] = _Unacknowledged((session, seq), len(waiting), now_s)
+        change = self._changes[session, seq] = _Unacknowledged((session, seq), len(waiting), now_s, moved)
         for stream in waiting:
             self._waiting.setdefault(stream, OrderedDict())[change] = _Awaited(stream.next_notice, stream.lease_ends_s, change)
             stream.awaited(session, seq, evicted)
@@ -121,6 +124,11 @@ class Acknowledgements:
         """The client acknowledges all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
         while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).notice <= notice:
             self._heard(stream, oldest.change, holds_follow)
+
+    def moved_until(self, stream: Stream, notice: int) -> list[int]:
+        """The files that have lost a name in the changes that `heard` would acknowledge."""
+        waiting = self._waiting.get(stream, _Waiting()).values()
+        return [ino for one in itertools.takewhile(lambda one: one.notice <= notice, waiting) for ino in one.change.moved]
 
     def heard_change(self, stream: Stream, session: int, seq: int, *, holds_follow: bool) -> None:
         """A proxy acknowledges one change. Earlier ones may still wait for a slow mount there."""

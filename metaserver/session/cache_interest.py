@@ -222,7 +222,7 @@ class CacheInterest:
         if self._notified:
             if author is not None:
                 self._notified.discard(author)  # of what its operation has changed in the trash or in `.snapshots`
-            self._acknowledgements.notified(item.session, seq, self._notified)
+            self._acknowledgements.notified(item.session, seq, self._notified, moved=[ino for ino, _ in self._moved])
             self._notified.clear()
         while self._moved:
             end = self._open_files.presume(*self._moved.pop())

@@ -65,9 +65,9 @@ class OpenFiles:
         if ino not in self._presumed:
             self._on_free(ino)
 
-    def presumed(self, session: int) -> set[int]:
-        """The inodes that are presumed open in the session."""
-        return set(self._presumed_by.get(session, ()))
+    def presumed_among(self, session: int, inodes: Iterable[int]) -> set[int]:
+        """Those of the inodes that are presumed open in the session."""
+        return table.keys() & inodes if (table := self._presumed_by.get(session)) else set()
 
     def may_be_open(self, session: int, ino: int) -> bool:
         """Whether the session holds the inode, or is presumed to."""

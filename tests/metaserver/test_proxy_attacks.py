@@ -266,3 +266,38 @@ async def test_a_seq_that_the_link_cannot_carry_is_refused(cluster: Site) -> Non
     await reader.lookup(b"f")
     making = pb.Request(seq=1 << 63, create=pb.Create(parent=author.root, name=b"f", mode=0o644))
     assert (await author.ask([making], acked_seq=(1 << 63) - 1))[0].errno == errno.EINVAL
+
+
+async def test_a_cached_open_is_presumed_again_when_its_file_loses_another_name(cluster: Site) -> None:
+    """L6. The presumption of the rename is over at the leader when the file is removed."""
+    author, reader = await cluster.mount(cluster.leader), await cluster.mount(cluster.followers[0])
+    file, held = ino_of(await author.create(b"f")), cluster.leader.server.leader_state.tables.open_files
+    await reader.lookup(b"f")
+    reader.holds_follow = True
+    with pytest.MonkeyPatch.context() as patch:
+        presume = held.presume
+        patch.setattr(held, "presume", lambda ino, sessions: presume(0, sessions))
+        await author.change(rename=pb.Rename(parent=author.root, name=b"f", parent2=author.root, name2=b"g"))
+    await author.ask([pb.Request(seq=9, unlink=pb.Unlink(parent=author.root, name=b"g"))], released=[file])
+    assert held.may_be_open(reader.attached.session, file)
+
+
+@pytest.mark.parametrize("how", ["open", "attach"])
+async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move(cluster: Site, how: str) -> None:
+    """L6. The file is outside its grant by then."""
+    author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
+    inside = await author.mkdir(b"inside")
+    file = ino_of(await author.create(b"f", inside))
+    async with tenant(cluster, proxy, "inside", b"inside") as mount:
+        await mount.lookup(b"f")
+        mount.frozen = True
+        moving = asyncio.create_task(author.change(rename=pb.Rename(parent=inside, name=b"f", parent2=author.root, name2=b"f")))
+        await mount.until(lambda: mount.told("inval_inode"))
+        if how == "open":
+            await mount.read(open=pb.Open(ino=file))
+        else:
+            again, proof = Mount(proxy.listen, mount._tls), {"session": mount.attached.session, "secret": mount.attached.secret}
+            await again.attach(cluster.volume, subdir=b"inside", acknowledges=True, any_node=True, open_inodes=[file], **proof)
+            await again.close()
+        moving.cancel()
+        assert cluster.leader.server.leader_state.tables.open_files.is_open(mount.attached.session, file)
