@@ -91,8 +91,9 @@ class ForwardedSessions:
         self._forwarded_sessions.add(forwarded)
         return forwarded
 
-    def stands_in(self, session: LiveSession) -> None:
-        self._stand_ins.add(session.id)
+    def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+        if attach.consistency != meta_pb2.LOCAL:
+            self._stand_ins.add(session.id)
 
     def left(self, forwarded: Forwarded) -> None:
         self._forwarded_sessions -= {forwarded}

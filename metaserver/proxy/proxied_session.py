@@ -22,8 +22,8 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.proxy.link import Outlet
-from keelfs.metaserver.proxy.shared_leases import READS, is_in_snapshot, subject
-from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
+from keelfs.metaserver.proxy.shared_leases import READS, stays_in_snapshot
+from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -34,9 +34,6 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
 from keelfs.protos.lease_times import LEASE_S
-from keelfs.protos.meta_pb2 import End
-
-ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has another leader; resume the session", stays=True)
 
 #: Answered here too, for the inodes of a mounted snapshot.
 _OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "read_block"}
@@ -203,7 +200,7 @@ class ProxiedSession:
         return here
 
     def _is_for_here(self, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
-        if stream.snapshot and kind in _OF_SNAPSHOTS and is_in_snapshot(stream, subject(kind, getattr(request, kind))):
+        if stream.snapshot and kind in _OF_SNAPSHOTS and stays_in_snapshot(stream, kind, getattr(request, kind)):
             return True
         if kind == "lookup":
             return not request.lookup.hold

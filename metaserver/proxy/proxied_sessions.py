@@ -32,8 +32,8 @@ from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
 from keelfs.metaserver.proxy.link import Link
-from keelfs.metaserver.proxy.proxied_session import ATTACH_AGAIN, Channel, ProxiedSession, Proxy
-from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
+from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
+from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.renewals import Renewals
@@ -150,8 +150,9 @@ class ProxiedSessions:
         self._sessions[session.id] = proxied = ProxiedSession(self._proxy, session, channel, attached)
         return proxied
 
-    def stands_in(self, session: LiveSession) -> None:
+    def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         if self._txn.may_be_live(session.root):  # an ordinary directory with that name
+            session.fenced = True  # or its client could resume it
             raise AttachRefused(_NO_LEADER)
 
     def left(self, forwarded: Forwarded) -> None:

@@ -4,11 +4,12 @@ The proxy needs a shared lease on the inode: on a directory itself, and for a fi
 names. Before the leader grants it, it recalls an exclusive lease of another session. From then on, every change of the inode
 waits until the proxy has applied it. The lease ends with the link, or when a mount gets the directory exclusively.
 
-A snapshot never changes, so its mounts need no lease.
+A snapshot never changes, so its mounts need no lease. A session that began without a leader reads nothing else.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
@@ -20,8 +21,10 @@ from keelfs.core.model import Inode
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.proxy.uplink import CurrentLink, Uplink
+from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
+from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
 
 #: The reads that depend only on the inode that they name, and on its entries.
@@ -43,6 +46,16 @@ def is_in_snapshot(stream: Stream, ino: int) -> bool:
     return bool(stream.snapshot) and ino >> INO_BITS == catalog.slot_of(stream.snapshot)
 
 
+def stays_in_snapshot(stream: Stream, kind: str, message: Any) -> bool:
+    """Whether a read concerns only the snapshot that the stream has mounted."""
+    return is_in_snapshot(stream, subject(kind, message)) and not (kind == "resolve" and b".." in message.path.split(b"/"))
+
+
+def _reads_live(stream: Stream, kind: str, message: Any) -> bool:
+    names_inode = kind not in wire.CHANGES and subject(kind, message) != 0
+    return kind == "list_removed" or (names_inode and not stays_in_snapshot(stream, kind, message))
+
+
 def _leased_as(inode: Inode) -> int:
     """The inode whose lease covers this one. A file with several names has no `parent`."""
     return inode.ino if inode.is_dir else inode.parent or inode.ino
@@ -61,12 +74,17 @@ class SharedLeases:
     def defers(
         self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
     ) -> bool:
-        if kind not in READS or is_in_snapshot(stream, ino := subject(kind, message := getattr(request, kind))):
+        message, is_local = getattr(request, kind), stream.session >= FIRST_SESSION
+        if not (is_local or kind in READS) or not _reads_live(stream, kind, message):
             return False
         if (uplink := self._link.get()) is None:
             self._link.wait(partial(again, reported), stream)
             return True
-        shared, allowed = uplink.shared, (0, stream.session)
+        if is_local:
+            stream.end(ATTACH_AGAIN)
+            asyncio.get_running_loop().call_soon(again, reported)
+            return True
+        ino, shared, allowed = subject(kind, message), uplink.shared, (0, stream.session)
         shown, is_unknown = [], False  # `reported`: the leader has answered a Share since this read arrived
         with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
             if shared.get(ino) not in allowed:

@@ -15,13 +15,17 @@ from typing import Any, Final, Protocol
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import link_pb2, meta_pb2
 from keelfs.protos.lease_times import TRUSTED_S
+from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
 
 #: Gets the leader's answer, or None if the link has closed.
 Answered = Callable[[link_pb2.LinkItem | None], None]
+
+ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has another leader; resume the session", stays=True)
 
 _RENEW_S: Final = 1.0
 _HELD_BYTES_MAX: Final = 16 << 20  # beyond this, the link is not read

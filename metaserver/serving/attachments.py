@@ -184,8 +184,8 @@ class Attachments:
                 limits,
                 replaces=not attach.diagnostic,
             )
-            if at_source is not None and attach.consistency != meta_pb2.LOCAL:
-                at_source.stands_in(session)
+            if at_source is not None:
+                at_source.stands_in(session, attach)
         return Attachment(session, volume, permit, forwarded)
 
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:

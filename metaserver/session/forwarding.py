@@ -50,8 +50,8 @@ class Forwarding(Protocol):
         """`connected`: the caller without its token. None: the mount gets, or has, a session of this node. Raises
         AttachRefused."""
 
-    def stands_in(self, session: LiveSession) -> None:
-        """A session of this node was opened, because the owner is away. Raises AttachRefused."""
+    def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+        """A session of this node was opened, because `open` has returned None. Raises AttachRefused."""
 
     def left(self, forwarded: Forwarded) -> None:
         """The mount's stream has ended."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from stream_peer import ino_of
-from test_proxies import Mount, Site, nodes, site  # noqa: F401
+from test_proxies import Mount, Site, leader_answers, nodes, site  # noqa: F401
 from test_server_real_cluster import Node
 
 from keelfs.metaserver.proxy import link, proxied_session, proxied_sessions, uplink
@@ -301,3 +301,43 @@ async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move
             await again.close()
         moving.cancel()
         assert cluster.leader.server.leader_state.tables.open_files.is_open(mount.attached.session, file)
+
+
+async def test_a_session_that_began_without_a_leader_reads_only_its_snapshot(cluster: Site) -> None:
+    [file] = await snapshot(cluster)
+    proxy = cluster.followers[0]
+    await cluster.mount(proxy, subdir=b"d@s")
+    async with cut_off(proxy):
+        mount = await cluster.mount(proxy, subdir=b"d@s")
+        await mount.send_requests(
+            pb.Request(id=101, open=pb.Open(ino=file)),
+            pb.Request(id=102, resolve=pb.ResolvePath(**{"from": mount.root}, path=b"../../f0")),
+            pb.Request(id=103, file_urls=pb.FileUrls(ino=file, check=True)),
+            pb.Request(id=104, list_removed=pb.ListRemoved()),
+        )
+        for _ in range(2):
+            ino_of(await mount.read(resolve=pb.ResolvePath(**{"from": mount.root}, path=b"f0")))
+        assert not mount._answers
+    await mount.ending()
+    assert not mount._answers
+
+
+async def test_a_path_that_leaves_a_snapshot_is_resolved_by_the_leader(cluster: Site, monkeypatch) -> None:
+    [file] = await snapshot(cluster)
+    mount = await cluster.mount(cluster.followers[0], subdir=b"d@s")
+    kinds = leader_answers(cluster, monkeypatch)
+    assert ino_of(await mount.read(resolve=pb.ResolvePath(**{"from": mount.root}, path=b"../../f0"))) == file
+    assert "frame" in kinds
+
+
+@pytest.mark.parametrize("consistency", [{}, {"consistency": pb.LOCAL}], ids=["default", "local"])
+async def test_without_a_leader_a_live_directory_is_no_snapshot_whatever_its_name(cluster: Site, consistency: Any) -> None:
+    proxy = cluster.followers[0]
+    await (await cluster.mount(proxy)).mkdir(b".snapshots")
+    async with cut_off(proxy):
+        attach = {"subdir": b".snapshots", "acknowledges": True, "any_node": True, **consistency}
+        with pytest.raises(Disconnected, match="not-leader"):
+            await proxy.harness.stranger().attach(cluster.volume, **attach)
+        [left] = [one for one in state_of(proxy).sessions if one.root < 1 << 48 and not one.closing][-1:]
+        with pytest.raises(Disconnected, match="no-session"):
+            await proxy.harness.stranger().attach(cluster.volume, session=left.id, secret=left.secret, **attach)
