@@ -5,7 +5,8 @@ however large the state is. Any other marker means the whole state.
 
 A mark is a view taken between two entries. A worker thread computes the digests one after the other, and the results of the
 last MARKS_MAX marks are kept. At most WAITING_MAX views wait at once, because each holds memory and pages. When there are more
-(several comparisons at once, or a replay of old markers), the oldest are dropped, and requests for them fail.
+(several comparisons at once, or a replay of old markers), the oldest are dropped, and requests for them fail. Requests may wait
+for MARKS_MAX indexes that are not reached yet; the nearest ones stay.
 
 Everything runs on the event loop, except the computation of digests.
 """
@@ -86,7 +87,8 @@ class _Mark:
 
 class Marks:
     def __init__(self) -> None:
-        self._marks: dict[int, _Mark] = {}  # includes requested indexes that are not reached yet
+        self._marks: dict[int, _Mark] = {}
+        self._expected: dict[int, _Mark] = {}  # requested indexes that are not reached yet
         self._waiting: deque[View] = deque()
         self._current: View | None = None
         self._task: asyncio.Task[None] | None = None
@@ -98,8 +100,7 @@ class Marks:
         if mark is not None and (mark.done.is_set() or any(view.index == other.index for other in self._views())):
             view.close()
             return
-        self._marks.setdefault(view.index, _Mark()).wanted = wanted
-        self._forget_oldest()
+        self._reach(view.index).wanted = wanted
         self._waiting.append(view)
         if len(self._waiting) > WAITING_MAX:
             self._give_up(self._waiting.popleft(), "too many were marked after it")
@@ -108,8 +109,7 @@ class Marks:
 
     def refuse(self, index: int, reason: str) -> None:
         """Record that there is no digest of the state at `index`."""
-        self._marks.setdefault(index, _Mark()).settle(None, reason)
-        self._forget_oldest()
+        self._reach(index).settle(None, reason)
 
     async def digest(self, index: int, index_applied: int) -> StateDigest:
         """The digest at the mark `index`, once it is reached and computed. Raises LookupError if there is none, or none any
@@ -118,8 +118,9 @@ class Marks:
         if mark is None:
             if index <= index_applied:
                 raise LookupError(f"the state at {index} was not marked, or too long ago")
-            mark = self._marks[index] = _Mark()
-            self._forget_oldest()
+            mark = self._expected.setdefault(index, _Mark())
+            if len(self._expected) > MARKS_MAX:
+                self._expected.pop(max(self._expected)).settle(None, "too many requests wait for earlier indexes")
         await mark.done.wait()
         if mark.digest is None:
             raise LookupError(f"there is no digest of the state at {index}: {mark.reason}")
@@ -132,9 +133,8 @@ class Marks:
 
     def passed(self, index: int) -> None:
         """Fail the requests for unmarked indexes up to `index`, which can no longer be marked."""
-        marked = {view.index for view in self._views()}
-        for at in [at for at, mark in self._marks.items() if at <= index and not mark.done.is_set() and at not in marked]:
-            self._marks.pop(at).settle(None, "it is no marker")
+        for at in [at for at in self._expected if at <= index]:
+            self._expected.pop(at).settle(None, "it is no marker")
 
     async def close(self) -> None:
         """Cancel everything in progress."""
@@ -144,7 +144,7 @@ class Marks:
             self._current.close()
         if self._task is not None:
             await self._task
-        for mark in self._marks.values():
+        for mark in (*self._marks.values(), *self._expected.values()):
             mark.settle(None, "the server ends")
 
     async def _run(self) -> None:
@@ -174,9 +174,11 @@ class Marks:
         if mark is not None:
             mark.settle(digest, reason)
 
-    def _forget_oldest(self) -> None:
-        while len(self._marks) > MARKS_MAX:
+    def _reach(self, index: int) -> _Mark:
+        mark = self._marks.setdefault(index, self._expected.pop(index, _Mark()))
+        if len(self._marks) > MARKS_MAX:
             self._marks.pop(min(self._marks)).settle(None, "too many were marked after it")
+        return mark
 
 
 def _digest(view: View, wanted: KeyRange) -> StateDigest:

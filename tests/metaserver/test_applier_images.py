@@ -226,6 +226,17 @@ async def test_asking_for_indexes_that_never_come_is_bounded(node: Node) -> None
     assert all(isinstance(result, LookupError) for result in results)
 
 
+async def test_requests_for_indexes_that_never_come_displace_no_mark(node: Node) -> None:
+    node.apply(5)
+    earlier = await node.applier.state_digest(node.mark())
+    asked = [asyncio.create_task(node.applier.state_digest(index)) for index in (*range(1000, 1000 + MARKS_MAX), 7)]
+    await asyncio.sleep(0)
+    assert node.mark() == (await asked[-1]).index
+    assert await node.applier.state_digest(earlier.index) == earlier
+    await node.applier.close()
+    await asyncio.gather(*asked, return_exceptions=True)
+
+
 async def test_captures_are_bounded_in_number(layered: Node) -> None:
     layered.apply(3)
     captures = [await layered.applier.capture() for _ in range(CAPTURES_MAX)]
