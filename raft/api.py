@@ -150,6 +150,9 @@ class ClusterControl(Protocol):
     def leader(self) -> Member | None:
         """The leader, as far as this node knows."""
 
+    def alone_s(self) -> float:
+        """The time since this node last heard a leader. Infinite if it has not since its start, or if it was removed."""
+
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
         """Make one of membership.py's changes; returns when it is committed. Refused while another change is in progress, when
         a learner is too far behind to be promoted, or when the cluster would lose its quorum (unless `force`)."""

@@ -94,8 +94,8 @@ class Leadership:
         """The handler for streams that any node may serve. `if_in_use`: only if it has some."""
         if if_in_use and (self.proxy_state is None or not len(self.proxy_state.streams)):
             return None
-        if self.proxy_state is None and self.may_proxy():
-            self.proxy_state = ProxyState(self._resources, lambda: self.leader)
+        if self.proxy_state is None and self.cluster is not None and self.may_proxy():
+            self.proxy_state = ProxyState(self._resources, self.cluster)
             self.proxy_state.begin()
             self._subscribe()
         return self.proxy_state.streams if self.proxy_state is not None else None

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
@@ -12,17 +10,17 @@ from keelfs.metaserver.proxy.uplink import CurrentLink
 from keelfs.metaserver.replica.observers import Observer
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
-from keelfs.raft.membership import Member
+from keelfs.raft.api import ClusterControl
 
 
 class ProxyState(ServingState):
-    """`leader` returns the node that leads, as far as this one knows."""
+    """`cluster` tells which node leads, and when it was last heard."""
 
-    def __init__(self, resources: ServerResources, leader: Callable[[], Member | None]) -> None:
+    def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         super().__init__(resources, None)
         tables, link = self.tables, CurrentLink()
         self._proxied = ProxiedSessions(
-            resources, tables.shown, link, leader, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
+            resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
         self.streams = self._make_streams(SharedLeases(tables.shown, link), None, self._proxied, None)
 

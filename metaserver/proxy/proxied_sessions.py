@@ -10,6 +10,7 @@ thousands of mounts that must not take an attach each. So the proxy
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
 It cannot learn of revocations then, so it stops after ALONE_S, or when it finds that it cannot follow a leader.
+A restart must not extend that time, so a node that has heard no leader since its start serves nothing.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import asyncio
 import contextlib
 import hmac
 import itertools
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -47,6 +47,7 @@ from keelfs.protos import link_pb2, meta_pb2
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.answers import settle
+from keelfs.raft.api import ClusterControl
 from keelfs.raft.consensus.notices import Notices
 from keelfs.raft.errors import Stopped
 from keelfs.raft.membership import Member
@@ -73,7 +74,7 @@ class ProxiedSessions:
         resources: ServerResources,
         txn: namespace.WithSnapshots,
         link: CurrentLink,
-        leader: Callable[[], Member | None],
+        cluster: ClusterControl,
         local: Sessions,
         interest: CacheInterest,
         acknowledgements: Acknowledgements,
@@ -82,7 +83,8 @@ class ProxiedSessions:
         self._resources = resources
         self._txn = txn
         self._link = link
-        self._leader = leader
+        self._leader = cluster.leader
+        self._alone_s = cluster.alone_s
         self._local = local
         self._acknowledgements = acknowledgements
         self._sessions: dict[int, ProxiedSession] = {}
@@ -121,7 +123,7 @@ class ProxiedSessions:
     @property
     def _is_outdated(self) -> bool:
         """Whether the state here is too old even for snapshots."""
-        return self._is_behind or self._resources.clock() >= self._linked_s + ALONE_S
+        return self._is_behind or max(self._alone_s(), self._resources.clock() - self._linked_s) >= ALONE_S
 
     async def _linked(self) -> Uplink | None:
         if self._link.get() is None and self._leader() is not None:

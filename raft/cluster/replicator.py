@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import math
 import os
 import random
 import time
@@ -45,6 +46,7 @@ from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
 from keelfs.raft.membership import Member, Membership
 from keelfs.raft.offline import diverged
+from keelfs.raft.peer.peer_admission import Reason
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
 from keelfs.tls.contexts import TlsFiles
@@ -318,6 +320,10 @@ class ClusterReplicator:
     def leader(self) -> Member | None:
         name = self._events.standing.leader if hasattr(self, "_events") else None  # the ports are open during recovery
         return None if name is None else self._events.membership.get(name)
+
+    def alone_s(self) -> float:
+        is_refused = any(one.reason == Reason.NOT_MEMBER for one in self._transport.refused_by.values())
+        return math.inf if is_refused or self._options.name not in self.membership else self._node.alone_s()
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
         changed: Membership = await self._ask(lambda call: self._node.change(change, call, force=force))

@@ -82,6 +82,7 @@ class Elections(Upstream):
         self._votes: set[str] = set()
         self._asking = 0  # the term of the current PreVote round, 0 = none
         self._heard_leader_at = -NEVER
+        self._led_at = -NEVER  # when it last heard a leader, or was one; a lost connection does not reset this
         self._replies: list[tuple[str, Message]] = []  # sent when the terms and votes in them are durable
         self._transfer_to: str | None = None
         self._transfer_token: object | None = None
@@ -120,6 +121,10 @@ class Elections(Upstream):
             return True
         return self.leader is not None and self._clock() - self._heard_leader_at < self.timing.election_min_s
 
+    def alone_s(self) -> float:
+        """The time since this node last heard a leader, or was one. Infinite if it has not since its start."""
+        return 0.0 if self.role == LEADER else self._clock() - self._led_at
+
     def _is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Section 5.4.1: the other node's log is at least as up to date as this one."""
         return (last_term, last_index) >= (self.raft_log.last_term, self.raft_log.last_index)
@@ -142,6 +147,7 @@ class Elections(Upstream):
             self._transfer_is_over(leader)
         self.leader = leader
         if was_leader:
+            self._led_at = self._clock()
             self._leadership_lost()
 
     def _heard(self, leader: str) -> None:
@@ -150,7 +156,7 @@ class Elections(Upstream):
             raise LogCorrupt(f"two leaders in term {self.term}: {self.leader or self.name} and {leader}")
         if self.role != FOLLOWER or self.leader is None:
             self._follow(self.term, leader)
-        self._heard_leader_at = now = self._clock()
+        self._heard_leader_at = self._led_at = now = self._clock()
         self._election_at = now + self._election_timeout()
         self._asking = 0
 

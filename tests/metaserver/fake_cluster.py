@@ -163,6 +163,9 @@ class FakeReplicator:
         self.log.membership = after
         return after
 
+    def alone_s(self):
+        return 0.0
+
     def abstain(self):
         """Elections are the test's."""
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from stream_peer import ino_of
 from test_proxies import Mount, Site, leader_answers, nodes, site  # noqa: F401
-from test_server_real_cluster import Node
+from test_server_real_cluster import Node, grown
 
 from keelfs.metaserver.proxy import link, proxied_session, proxied_sessions, uplink
 from keelfs.metaserver.serving import queries
@@ -341,3 +341,36 @@ async def test_without_a_leader_a_live_directory_is_no_snapshot_whatever_its_nam
         [left] = [one for one in state_of(proxy).sessions if one.root < 1 << 48 and not one.closing][-1:]
         with pytest.raises(Disconnected, match="no-session"):
             await proxy.harness.stranger().attach(cluster.volume, session=left.id, secret=left.secret, **attach)
+
+
+async def refuses_snapshots(node: Node, volume: str) -> bool:
+    try:
+        await node.harness.stranger().attach(volume, subdir=b"d@s", acknowledges=True, any_node=True)
+    except Disconnected as refused:
+        return refused.end is not None and refused.end.reason == "not-leader"
+    return False
+
+
+@pytest.mark.soak
+async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins_again(tmp_path) -> None:
+    async with grown(tmp_path, ("n1", "n2", "n3", "n4")) as made:
+        cluster = Site(made, "other")
+        await cluster.leader.harness.make_volume("other")
+        await snapshot(cluster)
+        leader, (removed, restarted, unused) = cluster.leader, cluster.followers
+        mount, _ = await cluster.mount(removed, subdir=b"d@s"), await cluster.mount(restarted, subdir=b"d@s")
+        async with leader.harness.admin_stub() as stub:
+            await stub.RemoveMember(admin_pb2.MemberRequest(name=removed.name))
+        assert (await mount.ending())[1] == "no-quorum"
+        assert await refuses_snapshots(removed, "other")
+
+        await restarted.stop(), await leader.stop()
+        await until(lambda: unused.server._leadership.cluster.alone_s() > 2, "the node is alone")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(proxied_sessions, "ALONE_S", 2)
+            assert await refuses_snapshots(unused, "other")
+        assert not await refuses_snapshots(unused, "other")
+
+        await unused.stop()
+        await restarted.start()
+        assert await refuses_snapshots(restarted, "other")
