@@ -1,8 +1,8 @@
 """The connection between a proxy and the leader, at either end (protos/link.proto).
 
 All items of one iteration of the event loop share a frame. While the connection is congested, the frames of each mount wait in
-its Outlet, and count towards its limits. The link's own items pass them. So a flood costs only its author, and a link is only
-closed if the other end has stopped.
+its Outlet, and count towards its limits. Attaches wait too. The link's own items pass them. So a flood costs only its author,
+and a link is only closed if the other end has stopped.
 """
 
 from __future__ import annotations
@@ -44,6 +44,12 @@ class LinkEnd(Protocol):
         """Called once, as the last event."""
 
 
+class Sender(Protocol):
+    """Waits for its turn on a congested link."""
+
+    def send_next(self) -> None: ...
+
+
 class Link(asyncio.Protocol):
     """Call `start` before anything is sent. `on_fatal` gets the receiver's exceptions. Each frame carries `index()`."""
 
@@ -55,7 +61,7 @@ class Link(asyncio.Protocol):
     ) -> None:
         self.is_open = False
         self.is_congested = False
-        self.waiting: Final[deque[Outlet]] = deque()  # for the end of the congestion, the next one first
+        self.waiting: Final[deque[Sender]] = deque()  # for the end of the congestion, the next one first
         self._on_fatal = on_fatal
         self._index = index
         self._on_gone = on_gone
@@ -95,6 +101,11 @@ class Link(asyncio.Protocol):
         self._unsent_bytes += self._unsent.items.add(**item).ByteSize()
         if self._unsent_bytes >= _FRAME_BYTES_AIM:
             self._write()
+
+    @property
+    def is_free(self) -> bool:
+        """Whether a mount's frame may be sent at once. Otherwise its sender joins `waiting`."""
+        return not self.is_congested and not self.waiting
 
     def set_reading(self, *, reads: bool) -> None:
         if self.is_open:
@@ -171,7 +182,7 @@ class Outlet:
     def send(self, *frames: bytes) -> None:
         link, held_bytes = self._link, 0
         for raw in frames:
-            if not link.is_congested and not link.waiting:
+            if link.is_free:
                 link.send(id=self._channel, frame=raw)
                 continue
             if not self._frames:

@@ -67,8 +67,8 @@ class Proxy:
 
 
 class Channel:
-    """Implements ChannelEnd. `first` gets the leader's answer to the attach, or None if the link closes. Later events wait for
-    `start`."""
+    """Implements ChannelEnd and Sender. `first` gets the leader's answer to the attach, or None if the link closes. Later
+    events wait for `start`."""
 
     def __init__(self, uplink: Uplink, opening: link_pb2.Open) -> None:
         self.first: Final[asyncio.Future[meta_pb2.ServerFrame | None]] = asyncio.get_running_loop().create_future()
@@ -76,7 +76,17 @@ class Channel:
         self._early: list[meta_pb2.ServerFrame] = []
         self._session: ProxiedSession | None = None
         self._outlet: Outlet | None = None
-        self._number = uplink.open(self, opening)
+        self._number = uplink.open(self)
+        self._opening: link_pb2.Open | None = opening  # until it is sent
+        if uplink.link.is_free:
+            self.send_next()
+        else:
+            uplink.link.waiting.append(self)
+
+    def send_next(self) -> None:
+        opening, self._opening = self._opening, None
+        if opening is not None:
+            self.uplink.link.send(id=self._number, open=opening)
 
     def start(self, session: ProxiedSession, stream: Stream) -> None:
         self._session, self._outlet = session, Outlet(self.uplink.link, self._number, stream.lane)
@@ -88,6 +98,7 @@ class Channel:
         self._outlet.send(frame.SerializeToString())
 
     def close(self) -> None:
+        self._opening = None
         if self._outlet is not None:
             self._outlet.clear()
         self.uplink.close_channel(self._number)

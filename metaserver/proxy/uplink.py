@@ -92,10 +92,9 @@ class Uplink:
             self._renewed_s, self.term = max(self._renewed_s, asked_s), item.confirmed
         answered(item)
 
-    def open(self, end: ChannelEnd, opening: link_pb2.Open) -> int:
-        """Open a channel, and return its number. The link must be open."""
+    def open(self, end: ChannelEnd) -> int:
+        """Return the number of a new channel. Its first item is `open`. The link must be open."""
         self._channels[number := next(self._numbers)] = end
-        self.link.send(id=number, open=opening)
         return number
 
     def close_channel(self, number: int) -> None:

@@ -374,3 +374,23 @@ async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins
         await unused.stop()
         await restarted.start()
         assert await refuses_snapshots(restarted, "other")
+
+
+async def test_an_attach_waits_for_its_turn_on_a_congested_link(cluster: Site) -> None:
+    """It may have 8 MiB. The link's own items must not queue behind hundreds of them."""
+    proxy = cluster.followers[0]
+    await cluster.mount(proxy)
+    near, sessions = uplink_of(proxy), cluster.leader.server.leader_state.sessions
+    channels, before = set(near._channels), {one.id for one in sessions}
+    near.link.pause_writing()
+    try:
+        attaching = asyncio.create_task(cluster.mount(proxy))
+        await until(lambda: near._channels.keys() - channels, "the attach")
+        for _ in range(2):
+            confirmed = asyncio.get_running_loop().create_future()
+            near.confirm(confirmed.set_result)
+            assert await confirmed
+        assert {one.id for one in sessions} <= before
+    finally:
+        near.link.resume_writing()
+    await attaching
