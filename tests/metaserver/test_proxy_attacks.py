@@ -82,6 +82,71 @@ async def tenant(cluster: Site, proxy: Node, path: str, subdir: bytes) -> Any:
         await mount.close()
 
 
+# The tests with tenants come first: after a link has closed, a new grant waits for the end of its lease.
+
+
+async def test_a_revocation_returns_when_the_proxies_have_applied_it(cluster: Site) -> None:
+    proxy = cluster.followers[0]
+    async with tenant(cluster, proxy, "", b"") as mount, cluster.leader.harness.admin_stub() as stub:
+        with behind(proxy):
+            revoking = asyncio.ensure_future(stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name=cluster.volume)))
+            await until(lambda: revoking.done() or cluster.unfinished, "the revocation")
+            assert not revoking.done()
+        await revoking
+        assert (await mount.ending())[1] == "denied"
+
+
+async def test_a_move_out_of_a_grant_is_answered_when_the_proxies_have_applied_it(cluster: Site) -> None:
+    """The proxy has leases only on the directories that its mounts read, and not on those above."""
+    author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
+    inside, outside = await author.mkdir(b"inside"), await author.mkdir(b"outside")
+    above = await author.mkdir(b"above", inside)
+    root = await author.mkdir(b"root", await author.mkdir(b"moved", above))
+    async with tenant(cluster, proxy, "inside", b"inside/above/moved/root") as mount:
+        ino_of(await mount.read(getattr=pb.GetAttr(ino=root)))
+        with behind(proxy):
+            moving = asyncio.create_task(
+                author.change(rename=pb.Rename(parent=above, name=b"moved", parent2=outside, name2=b"moved"))
+            )
+            await until(lambda: moving.done() or cluster.unfinished, "the move")
+            assert not moving.done()
+        ino_of(await moving)
+        assert (await mount.read(getattr=pb.GetAttr(ino=root))).errno == errno.ENOENT
+
+
+async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limit(cluster: Site, monkeypatch) -> None:
+    await snapshot(cluster, files=3)
+    proxy = cluster.followers[0]
+    monkeypatch.setattr(budgets, "OPEN_MAX", 1)
+    monkeypatch.setattr(open_files, "RESTRICTED_MAX", 2)
+    async with tenant(cluster, proxy, "", b"d@s") as mount:
+        opens = [pb.Open(ino=ino_of(await mount.lookup(b"f%d" % at))) for at in range(3)]
+        ino_of(await mount.read(open=opens[0])), ino_of(await mount.read(open=opens[1]))
+        await until(lambda: state_of(proxy).tables.open_files.is_full(mount.attached.session), "a survey")
+        assert (await mount.read(open=opens[2])).errno == errno.ENFILE
+
+
+@pytest.mark.parametrize("how", ["open", "attach"])
+async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move(cluster: Site, how: str) -> None:
+    """L6. The file is outside its grant by then."""
+    author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
+    inside = await author.mkdir(b"inside")
+    file = ino_of(await author.create(b"f", inside))
+    async with tenant(cluster, proxy, "inside", b"inside") as mount:
+        await mount.lookup(b"f")
+        mount.frozen = True
+        moving = asyncio.create_task(author.change(rename=pb.Rename(parent=inside, name=b"f", parent2=author.root, name2=b"f")))
+        await mount.until(lambda: mount.told("inval_inode"))
+        if how == "open":
+            await mount.read(open=pb.Open(ino=file))
+        else:
+            again, proof = Mount(proxy.listen, mount._tls), {"session": mount.attached.session, "secret": mount.attached.secret}
+            await again.attach(cluster.volume, subdir=b"inside", acknowledges=True, any_node=True, open_inodes=[file], **proof)
+            await again.close()
+        moving.cancel()
+        assert cluster.leader.server.leader_state.tables.open_files.is_open(mount.attached.session, file)
+
+
 async def test_a_proxy_grants_no_lease_that_outlasts_its_link(cluster: Site, monkeypatch) -> None:
     monkeypatch.setattr(lease_period, "of_secret", lambda secret: 20)  # as if release 0.2 had opened them in a crowd
     assert (await cluster.mount(cluster.leader)).attached.lease_s == 20
@@ -144,47 +209,7 @@ async def test_reads_that_wait_for_a_link_end_with_their_stream(cluster: Site) -
         await until(lambda: not lane.held_bytes, "its memory is free")
 
 
-async def test_a_revocation_returns_when_the_proxies_have_applied_it(cluster: Site) -> None:
-    proxy = cluster.followers[0]
-    async with tenant(cluster, proxy, "", b"") as mount, cluster.leader.harness.admin_stub() as stub:
-        with behind(proxy):
-            revoking = asyncio.ensure_future(stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name=cluster.volume)))
-            await until(lambda: revoking.done() or cluster.unfinished, "the revocation")
-            assert not revoking.done()
-        await revoking
-        assert (await mount.ending())[1] == "denied"
-
-
-async def test_a_move_out_of_a_grant_is_answered_when_the_proxies_have_applied_it(cluster: Site) -> None:
-    """The proxy has leases only on the directories that its mounts read, and not on those above."""
-    author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
-    inside, outside = await author.mkdir(b"inside"), await author.mkdir(b"outside")
-    above = await author.mkdir(b"above", inside)
-    root = await author.mkdir(b"root", await author.mkdir(b"moved", above))
-    async with tenant(cluster, proxy, "inside", b"inside/above/moved/root") as mount:
-        ino_of(await mount.read(getattr=pb.GetAttr(ino=root)))
-        with behind(proxy):
-            moving = asyncio.create_task(
-                author.change(rename=pb.Rename(parent=above, name=b"moved", parent2=outside, name2=b"moved"))
-            )
-            await until(lambda: moving.done() or cluster.unfinished, "the move")
-            assert not moving.done()
-        ino_of(await moving)
-        assert (await mount.read(getattr=pb.GetAttr(ino=root))).errno == errno.ENOENT
-
-
-async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limit(cluster: Site, monkeypatch) -> None:
-    await snapshot(cluster, files=3)
-    proxy = cluster.followers[0]
-    monkeypatch.setattr(budgets, "OPEN_MAX", 1)
-    monkeypatch.setattr(open_files, "RESTRICTED_MAX", 2)
-    async with tenant(cluster, proxy, "", b"d@s") as mount:
-        opens = [pb.Open(ino=ino_of(await mount.lookup(b"f%d" % at))) for at in range(3)]
-        ino_of(await mount.read(open=opens[0])), ino_of(await mount.read(open=opens[1]))
-        await until(lambda: state_of(proxy).tables.open_files.is_full(mount.attached.session), "a survey")
-        assert (await mount.read(open=opens[2])).errno == errno.ENFILE
-
-
+@pytest.mark.soak
 async def test_a_large_report_does_not_close_the_link(cluster: Site, monkeypatch) -> None:
     """The proxy keeps a report for a later frame, which may be large itself."""
     monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", 1e-9)
@@ -200,6 +225,7 @@ async def test_a_large_report_does_not_close_the_link(cluster: Site, monkeypatch
     assert uplink_of(proxy) is before
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("towards", ["leader", "proxy"])
 async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: Site, monkeypatch, towards: str) -> None:
     monkeypatch.setattr(link, "UNSENT_BYTES_MAX", 4 << 20)
@@ -280,27 +306,6 @@ async def test_a_cached_open_is_presumed_again_when_its_file_loses_another_name(
         await author.change(rename=pb.Rename(parent=author.root, name=b"f", parent2=author.root, name2=b"g"))
     await author.ask([pb.Request(seq=9, unlink=pb.Unlink(parent=author.root, name=b"g"))], released=[file])
     assert held.may_be_open(reader.attached.session, file)
-
-
-@pytest.mark.parametrize("how", ["open", "attach"])
-async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move(cluster: Site, how: str) -> None:
-    """L6. The file is outside its grant by then."""
-    author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
-    inside = await author.mkdir(b"inside")
-    file = ino_of(await author.create(b"f", inside))
-    async with tenant(cluster, proxy, "inside", b"inside") as mount:
-        await mount.lookup(b"f")
-        mount.frozen = True
-        moving = asyncio.create_task(author.change(rename=pb.Rename(parent=inside, name=b"f", parent2=author.root, name2=b"f")))
-        await mount.until(lambda: mount.told("inval_inode"))
-        if how == "open":
-            await mount.read(open=pb.Open(ino=file))
-        else:
-            again, proof = Mount(proxy.listen, mount._tls), {"session": mount.attached.session, "secret": mount.attached.secret}
-            await again.attach(cluster.volume, subdir=b"inside", acknowledges=True, any_node=True, open_inodes=[file], **proof)
-            await again.close()
-        moving.cancel()
-        assert cluster.leader.server.leader_state.tables.open_files.is_open(mount.attached.session, file)
 
 
 async def test_a_session_that_began_without_a_leader_reads_only_its_snapshot(cluster: Site) -> None:
