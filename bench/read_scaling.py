@@ -76,7 +76,9 @@ class Session:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = plan.client_tls.context().current().wrap_socket(plain)
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
-        attach = pb.Attach(volume=VOLUME, subdir=subdir, protocol=1, client="bench", decodes=2, acknowledges=True, any_node=True)
+        attach = pb.Attach(
+            volume=VOLUME, subdir=subdir, protocol=1, client="bench", decodes=2, acknowledges=True, any_node=True
+        )
         self._socket.sendall(MAGIC + framed(pb.ClientFrame(attach=attach).SerializeToString()))
         while not (frames := self._receive()):
             pass
@@ -213,7 +215,9 @@ def table(runs: Mapping[tuple[Tree, int], Sequence[Run]]) -> str:
         mid, gain = Run(*map(statistics.median, zip(*some, strict=True))), gains(runs, tree, size)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if size > 1 else " | "
         cpu = f"{mid.servers_cpu / size:.1%} | {mid.servers_cpu / mid.lookups * 1e6:.1f} µs | {mid.load_cpu:.1%}"
-        lines.append(f"| {tree.name} | {size} | {mid.lookups:,.0f} | {times} | {tree.goal if size == SIZES[-1] else ''} | {cpu} |")
+        lines.append(
+            f"| {tree.name} | {size} | {mid.lookups:,.0f} | {times} | {tree.goal if size == SIZES[-1] else ''} | {cpu} |"
+        )
     return "\n".join(lines)
 
 

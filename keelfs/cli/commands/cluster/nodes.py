@@ -47,7 +47,7 @@ def add(
             joining.promote(client, at.name, timeout_s, say)
             say(f"node {at.name} is a voter")
         else:
-            say(f"it serves mounts when it has caught up. To let it vote too, run: {command('cluster', 'promote', at.name, server)}")
+            say(f"it will serve mounts. If it should vote too, run: {command('cluster', 'promote', at.name, server)}")
 
 
 def waive(
