@@ -307,6 +307,11 @@ def entry_ino(value: bytes) -> int:
     return int.from_bytes(value[1:9])
 
 
+def entry_type(value: bytes) -> int:
+    """The file type of an entry, from the value of either of its keys."""
+    return value[0] & 15
+
+
 def with_entry_ino(value: bytes, ino: int) -> bytes:
     return value[:1] + _U64.pack(ino) + value[9:]
 

@@ -22,7 +22,20 @@ from keelfs.core.inode.inode_flags import APPEND, TRASH, require_free, require_m
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
-from keelfs.core.model import CHUNK_BYTES, NAME_MAX, ZEROS, Dentry, Extent, Ino, Inode, Session, Settings, Usage, Volume
+from keelfs.core.model import (
+    CHUNK_BYTES,
+    DIRECTORY_TYPE,
+    NAME_MAX,
+    ZEROS,
+    Dentry,
+    Extent,
+    Ino,
+    Inode,
+    Session,
+    Settings,
+    Usage,
+    Volume,
+)
 from keelfs.core.naming import DOTS, MAKE, require_name, require_volume_name
 from keelfs.core.snapshots import namespace
 from keelfs.core.space import quotas
@@ -97,6 +110,15 @@ def lookup(txn: ReadTxn, parent: int, name: bytes, cred: Cred = ROOT) -> Inode:
         _require_directory(txn, parent)
         raise FsError(errno.ENOENT, f"no such name in directory {parent}")
     return load_known(txn, codec.decode_dentry(value).ino)
+
+
+def is_only_name(txn: ReadTxn, parent: int, name: bytes) -> bool:
+    """Whether the entry exists, is no directory, and is the only name of its inode. It decodes nothing and finds no damage."""
+    entry = txn.get(keys.dentry(parent, name)) if len(name) <= NAME_MAX else None
+    if not entry or codec.entry_type(entry) == DIRECTORY_TYPE:
+        return False
+    inode = txn.get(keys.inode(codec.entry_ino(entry)))
+    return inode is not None and codec.inode_parent(inode) == parent
 
 
 def _lookup_checked(txn: ReadTxn, parent: int, name: bytes, cred: Cred) -> Inode:

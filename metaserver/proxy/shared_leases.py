@@ -85,6 +85,8 @@ class SharedLeases:
             asyncio.get_running_loop().call_soon(again, reported)
             return True
         ino, shared, allowed = subject(kind, message), uplink.shared, (0, stream.session)
+        if kind == "lookup" and shared.get(ino) in allowed and reads.is_only_name(self._txn, ino, message.name):
+            return False  # the usual case; what follows would cost as much as the lookup itself
         shown, is_unknown = [], False  # `reported`: the leader has answered a Share since this read arrived
         with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
             if shared.get(ino) not in allowed:

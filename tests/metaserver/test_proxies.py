@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 from collections.abc import AsyncIterator, Callable
@@ -136,6 +137,19 @@ async def test_reads_and_renewals_cost_the_leader_one_lease_for_a_directory(
         assert [ino_of(await one.lookup(b"f%d" % at)) for at in range(5)] == made
         await one.renew()
     assert [kind for kind in kinds if kind != "close"] == ["share"]
+
+
+async def test_a_lookup_at_a_proxy_needs_another_lease_for_a_subdirectory_and_for_a_file_with_two_names(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    await author.create(b"plain")
+    await author.change(link=pb.Link(ino=ino_of(await author.create(b"two")), parent=await author.mkdir(b"d"), name=b"two"))
+    assert (await reader.lookup(b"n" * 4096)).errno == errno.ENAMETOOLONG
+    kinds = leader_answers(site, monkeypatch)
+    for shares, name in enumerate((b"plain", b"two", b"d")):
+        ino_of(await reader.lookup(name))
+        assert kinds.count("share") == shares
 
 
 @pytest.mark.parametrize("where", ["leader", "same proxy", "other proxy"])
