@@ -1,4 +1,4 @@
-"""Metadata nodes without a mount, for the engine's benchmarks: one alone, or three that replicate over mutual TLS."""
+"""Metadata nodes without a mount, for the engine's benchmarks: one alone, or several that replicate over mutual TLS."""
 
 from __future__ import annotations
 
@@ -88,20 +88,20 @@ class OneNode:
         return AdminClient(self._admin)
 
 
-class ThreeNodes:
-    """What `keelfs up --nodes 3` runs, on a fresh directory: three nodes on loopback, mutual TLS everywhere."""
+class ClusterNodes:
+    """What `keelfs up --nodes COUNT` runs, on a fresh directory: voters on loopback, mutual TLS everywhere."""
 
-    name = "keelfs3"
-
-    def __init__(self, home: Path) -> None:
-        self._home = home / "keelfs3"
+    def __init__(self, home: Path, count: int) -> None:
+        self.name = f"keelfs{count}"
+        self._count = count
+        self._home = home / self.name
         self._cluster: Supervisor | None = None
         self._plan: local_plan.LocalPlan | None = None
         self.tls: ClientTlsFiles | None = None
 
     def start(self) -> None:
         try:
-            self._plan = local_plan.plan(self._home, 3)
+            self._plan = local_plan.make_cluster(self._home, self._count)
             self._cluster = Supervisor(self._plan, None, lambda line: print(line, file=sys.stderr))
             self._cluster.start()
         except ClientError as error:
@@ -116,6 +116,11 @@ class ThreeNodes:
 
     def address(self) -> str:
         return next(node.listen for node in self._found().nodes if node.name == self._leader())
+
+    def addresses(self) -> dict[str, str]:
+        """Where the nodes serve clients, by the roles of `pids`."""
+        leader = self._leader()
+        return {LEADER if node.name == leader else node.name: node.listen for node in self._found().nodes}
 
     def pids(self) -> dict[str, int]:
         plan, leader = self._found(), self._leader()
@@ -143,5 +148,10 @@ class ThreeNodes:
         return leader
 
 
+class ThreeNodes(ClusterNodes):
+    def __init__(self, home: Path) -> None:
+        super().__init__(home, 3)
+
+
 #: What a load runs on. `start` and `stop` may be called again; everything is gone after `stop`.
-Nodes = OneNode | ThreeNodes
+Nodes = OneNode | ClusterNodes

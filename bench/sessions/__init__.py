@@ -1,1 +1,1 @@
-"""Ten thousand mounts at one leader: `python -m bench.sessions`."""
+"""Ten thousand mounts in one cluster: `python -m bench.sessions`."""

@@ -1,4 +1,4 @@
-"""Ten thousand mounts at one leader of three nodes with default settings: they attach, idle, list one directory, and fail over.
+"""Ten thousand mounts in a cluster with default settings: they attach, idle, list one directory, and lose two nodes.
 
 All simulated mounts have tokens of one identity. A real mount of another identity works beside them. Needs root. The exit code
 is 1 if a goal is missed.
@@ -11,32 +11,42 @@ import asyncio
 import contextlib
 import os
 import signal
+import ssl
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from bench import load, processes, programs
-from bench.nodes import LEADER, ThreeNodes, make_volume
+from bench.nodes import LEADER, ClusterNodes, make_volume
 from bench.programs import BenchError
+from bench.recording import record
 from bench.sessions.crowd import DIRECTORY, Crowd
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.placement import MANY
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
+from keelfs.protos.lease_times import LEASE_S
 from keelfs.tls.certificates import make_client
 
 VOLUME, CLASS, CLAIM = "jobs", "storage-class", "claim"
+IDLE_SHARE: Final = 0.05
 LISTING_S: Final = 60.0
-FAILOVER_S: Final = 30.0
-_NEWCOMER_S: Final = 2.0
+PAUSE_S: Final = 3.0
+MOVE_S: Final = 15.0
+_SPREAD_S: Final = 120.0  # for all mounts to leave the leader
+_RETURN_S: Final = 30.0  # after a failover, until all mounts have attached again
+_PHASES: Final = (
+    "| phase | wall time | CPU of the leader | of the other nodes | of the mounts | longest call on the real mount |"
+)
 _WORK_PAUSE_S: Final = 0.1
 
 
@@ -49,6 +59,7 @@ class Worker(threading.Thread):
         self.has_ended = threading.Event()
         self.turn = threading.Lock()
         self.longest_s = 0.0
+        self.written = 0
         self.errors: list[OSError] = []
 
     def run(self) -> None:
@@ -59,38 +70,51 @@ class Worker(threading.Thread):
                     with open(self._directory / str(time.monotonic_ns()), "wb", buffering=0) as file:
                         file.write(b"checkpoint")
                         os.fsync(file.fileno())
+                    self.written += 1
                 except OSError as error:
                     self.errors.append(error)
                 self.longest_s = max(self.longest_s, time.monotonic() - began_s)
 
 
-class Run:
-    """Measures phases, and collects the goals that were missed."""
+@dataclass(slots=True)
+class Phase:
+    """Seconds. `leader_s`: CPU time of the node that leads at the end. `pause_s`: the real mount's longest call."""
 
-    def __init__(self, nodes: ThreeNodes, crowd: Crowd, worker: Worker) -> None:
+    wall_s: float = 0.0
+    leader_s: float = 0.0
+    pause_s: float = 0.0
+
+
+class Run:
+    """Measures phases, and collects the rows of both tables and the goals that were missed."""
+
+    def __init__(self, nodes: ClusterNodes, crowd: Crowd, worker: Worker) -> None:
         self.nodes, self.crowd, self.worker = nodes, crowd, worker
         self.pids = nodes.pids()
         self.missed: list[str] = []
-        print(f"{'phase':<10}{'wall':>8}{'leader':>8}{'follower':>10}{'mounts':>8}{'others':>8}{'real mount':>12}{'RSS':>10}")
+        self.goals = ["| what | measured | goal |", "|---|---|---|"]
+        self.phases = [_PHASES, "|---" * 6 + "|"]
+        print(_PHASES)
 
     @contextlib.contextmanager
-    def phase(self, name: str, goal_s: float = float("inf")) -> Iterator[None]:
-        """Print wall time, CPU times, the real mount's longest call, and the leader's memory."""
+    def phase(self, name: str) -> Iterator[Phase]:
+        """The result is filled in at the end."""
         before = {pid: processes.cpu_s([pid]) for pid in (*self.pids.values(), self.crowd.pid)}
-        self.worker.longest_s, busy_s, began_s = 0.0, processes.busy_s(), time.monotonic()
-        yield
-        wall_s, self.pids = time.monotonic() - began_s, self.nodes.pids()
+        self.worker.longest_s, began_s = 0.0, time.monotonic()
+        yield (found := Phase())
+        found.wall_s, self.pids = time.monotonic() - began_s, self.nodes.pids()
         used = {role: processes.cpu_s([pid]) - before[pid] for role, pid in (self.pids | {"": self.crowd.pid}).items()}
-        others_s = processes.busy_s() - busy_s - sum(used.values())
-        leader_s, mounts_s = used.pop(LEADER), used.pop("")
+        found.leader_s, mounts_s = used.pop(LEADER), used.pop("")
         with self.worker.turn:
-            times = f"{wall_s:6.1f} s{leader_s:6.1f} s{max(used.values()):8.1f} s{mounts_s:6.1f} s{others_s:6.1f} s"
-            print(f"{name:<10}{times}{self.worker.longest_s:10.2f} s{self.memory_bytes() >> 20:6} MiB", flush=True)
-        if wall_s > goal_s:
-            self.missed.append(f"{name} took {wall_s:.1f} s; the goal is {goal_s:g} s")
+            found.pause_s = self.worker.longest_s
+        times_s = (found.wall_s, found.leader_s, sum(used.values()), mounts_s, found.pause_s)
+        self.phases.append(f"| {name} | {' | '.join(f'{one:.1f} s' for one in times_s)} |")
+        print(self.phases[-1], flush=True)
 
-    def memory_bytes(self) -> int:
-        return processes.memory_bytes(self.pids[LEADER])[1]
+    def goal(self, what: str, found: float, limit: float, unit: str) -> None:
+        self.goals.append(f"| {what} | {found:.1f}{unit} | at most {limit:g}{unit}{', **missed**' * (found > limit)} |")
+        if found > limit:
+            self.missed.append(what)
 
     def expect(self, what: str, found: int, wanted: int) -> None:
         if found != wanted:
@@ -106,53 +130,62 @@ async def _fill(url: VolumeUrl, access: Access, files: int) -> None:
     await client.close()
 
 
-async def _newcomer(url: VolumeUrl, access: Access) -> float:
-    """The seconds that a new mount of another identity needs to attach, in the middle of the rush."""
-    await asyncio.sleep(_NEWCOMER_S)
-    began_s = time.monotonic()
-    client = await MetaClient.connect(url, "newcomer", access=access)
-    took_s = time.monotonic() - began_s
-    await client.close()
-    return took_s
-
-
-def measure(run: Run, url: VolumeUrl, access: Access, mount: Path, options: argparse.Namespace) -> None:
-    """All phases."""
-    crowd, count, empty = run.crowd, options.sessions, run.memory_bytes()
+def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
+    """The phases without faults."""
+    crowd, count, listed = run.crowd, options.sessions, mount / CLAIM / os.fsdecode(DIRECTORY)
     crowd.ask("reconnects")  # the tokens are signed
     with run.phase("attach"):
         run.expect("sessions", crowd.ask("attach"), count)
-    with run.phase("idle"):
+    leader, until_s = run.nodes.address(), time.monotonic() + _SPREAD_S
+    while count > MANY and crowd.ask("choose", leader) and time.monotonic() < until_s:
+        time.sleep(1)
+    reconnects = crowd.ask("reconnects")
+    with run.phase("idle") as idle, run.worker.turn:
         time.sleep(options.idle)
-    idle, reconnects = run.memory_bytes(), crowd.ask("reconnects")
-    with run.phase("listing", LISTING_S):
+    run.goal("share of the leader's core while all mounts are idle", 100 * idle.leader_s / idle.wall_s, 100 * IDLE_SHARE, "%")
+    with run.phase("listing") as listing:
         run.expect("entries", crowd.ask("listing"), count * options.files)
-    listed = run.memory_bytes()
-    with run.phase("change"):
-        os.close(os.open(mount / CLAIM / os.fsdecode(DIRECTORY) / "new", os.O_CREAT))
+    run.goal(f"all mounts list {options.files:,} files", listing.wall_s, LISTING_S, " s")
+    with run.phase("a new file there"):
+        os.close(os.open(listed / "new", os.O_CREAT))
     run.expect("mounts that have heard of the new file", crowd.ask("invalidations"), count)
-    run.expect("entries on the real mount", len(os.listdir(mount / CLAIM / os.fsdecode(DIRECTORY))), options.files + 1)
-    run.expect("connections lost during the job", crowd.ask("reconnects") - reconnects, 0)
-    with ThreadPoolExecutor() as pool:
-        with run.phase("failover", FAILOVER_S):
-            os.kill(run.pids[LEADER], signal.SIGKILL)
-            newcomer = pool.submit(asyncio.run, _newcomer(url, access))
-            run.expect("sessions that were resumed", crowd.ask("request"), count)
-        print(f"a new mount attached in {newcomer.result():.1f} s during the failover")
-    print(f"connections: {reconnects} lost before the job, {crowd.ask('reconnects') - reconnects} made in the failover")
-    print(f"memory for a session: {(idle - empty) // count >> 10} KiB, and {(listed - empty) // count >> 10} KiB after the job")
+    run.expect("entries on the real mount", len(os.listdir(listed)), options.files + 1)
+    run.expect("connections lost without a fault", crowd.ask("reconnects") - reconnects, 0)
+
+
+def _fail(run: Run, mount: Path) -> None:
+    """Kill the follower with the most mounts, and then the leader."""
+    crowd, followers = run.crowd, run.nodes.addresses()
+    del followers[LEADER]
+    victim = max(followers, key=lambda name: crowd.ask("choose", followers[name]))
+    moved = crowd.ask("choose", followers[victim])
+    with run.phase("a follower is killed") as move:
+        os.kill(run.pids[victim], signal.SIGKILL)
+        crowd.ask("request")
+    run.goal(f"a follower is killed: its {moved:,} mounts are served again after", move.wall_s, MOVE_S, " s")
+    time.sleep(2 * LEASE_S)
+    with run.phase("the leader is killed") as failover:
+        os.kill(run.pids[LEADER], signal.SIGKILL)
+        time.sleep(_RETURN_S)
+    run.goal("the leader is killed: the real mount pauses for", failover.pause_s, PAUSE_S, " s")
+    for address in followers.values():
+        crowd.ask("choose", address)
+        crowd.ask("request")
+    with run.worker.turn:
+        run.expect("files of the real mount", len(os.listdir(mount / "beside")), run.worker.written)
     run.expect("errors on the real mount", len(run.worker.errors), 0)
+    run.expect("mounts that have lost their session", crowd.ask("expired"), 0)
 
 
-def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -> list[str]:
-    nodes = ThreeNodes(home)
+def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -> Run:
+    nodes = ClusterNodes(home, options.nodes)
     stack.callback(nodes.stop)
     nodes.start()
     assert nodes.tls is not None
     make_volume(nodes, VOLUME, home / "objects")
     with contextlib.closing(nodes.admin()) as admin:
         admin.add_grant(grants.encode(grants.Grant(CLASS, grants.Role.MOUNT, VOLUME)))
-        servers = ",".join(dict.fromkeys([nodes.address(), *(one.client for one in admin.members().members)]))
+    servers = ",".join(nodes.addresses().values())
     url, access, mount = VolumeUrl.parse(f"keel://{servers}/{VOLUME}"), Access(nodes.tls.context()), home / "mnt"
     asyncio.run(_fill(url, access, options.files))
     mount.mkdir()
@@ -163,25 +196,31 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
     stack.callback(worker.has_ended.set)
     signer = make_client(nodes.tls.ca.parent, CLASS)
     run = Run(nodes, stack.enter_context(Crowd(f"{url}/{CLAIM}", options.sessions, signer)), worker)
-    measure(run, url, access, mount, options)
-    return run.missed
+    _work(run, mount, options)
+    _fail(run, mount)
+    return run
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.sessions", description=__doc__)
     parser.add_argument("--sessions", type=int, default=10_000)
     parser.add_argument("--files", type=int, default=10_000, help="in the directory that all list")
-    parser.add_argument("--idle", type=float, default=15.0, help="seconds of only renewals and reports")
+    parser.add_argument("--nodes", type=int, default=5, help="at least 5, because two are killed")
+    parser.add_argument("--idle", type=float, default=30.0, help="seconds of only renewals, reports and polls")
+    parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
     options = parser.parse_args()
-    # The key exchange is the largest cost of a failover, and some machines are configured to prefer a slow one.
-    print(f"OPENSSL_CONF={os.environ.setdefault('OPENSSL_CONF', os.devnull)}")
     try:
         with tempfile.TemporaryDirectory(prefix="keelfs-sessions-") as home, contextlib.ExitStack() as stack:
-            missed = _run(Path(home), options, stack)
+            run = _run(Path(home), options, stack)
     except (BenchError, ClientError) as error:
-        missed = [str(error)]
-    print("\n".join(f"missed: {one}" for one in missed) or "all goals are met")
-    return int(bool(missed))
+        print(error, file=sys.stderr)
+        return 1
+    setup = f"{options.sessions:,} mounts, {options.nodes} nodes, {os.cpu_count()} cores for all, {ssl.OPENSSL_VERSION}."
+    verdict = f"Missed: {'; '.join(run.missed)}." if run.missed else "All goals are met, and no mount has lost anything."
+    print("", *run.goals, "", setup, verdict, sep="\n")
+    if options.record:
+        record("sessions", "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
+    return int(bool(run.missed))
 
 
 if __name__ == "__main__":

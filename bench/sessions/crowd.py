@@ -50,10 +50,10 @@ class Crowd:
         self._child = subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True)
         self.pid = self._child.pid
 
-    def ask(self, step: str) -> int:
+    def ask(self, step: str, *arguments: str) -> int:
         """Run a method of `_Mounts`, and return its result. Raises BenchError."""
         assert self._child.stdout is not None
-        print(step, file=self._child.stdin, flush=True)
+        print(step, *arguments, file=self._child.stdin, flush=True)
         answer = self._child.stdout.readline()
         if not answer:
             raise BenchError(f"the simulated mounts failed at the step {step!r}; see the error above")
@@ -75,12 +75,12 @@ def _tokens(signer: Path, url: VolumeUrl, count: int) -> list[str]:
 
 
 class _Mounts:
-    """The steps. Each one concerns all mounts, and raises if one of them fails."""
+    """The steps. Each one raises if a mount fails."""
 
     def __init__(self, url: VolumeUrl, count: int, signer: Path | None) -> None:
         self._url = url
         self._mounts: list[SimulatedMount] = []
-        self._sessions: list[int] = []
+        self._chosen: list[SimulatedMount] = []
         if signer is None:
             self._access = [settings().access(url.addresses)] * count
         else:
@@ -99,17 +99,25 @@ class _Mounts:
             return made
 
         self._mounts = await asyncio.gather(*itertools.starmap(mount, enumerate(self._access)))
-        self._sessions = [one.meta.session_id for one in self._mounts]
-        return len(set(self._sessions))
+        return len({one.meta.session_id for one in self._mounts})
 
     async def listing(self) -> int:
         """Returns the number of entries that all have read together."""
         return sum(await asyncio.gather(*[one.list_directory(DIRECTORY) for one in self._mounts]))
 
+    async def choose(self, address: str) -> int:
+        """Choose the mounts of this node for `request`. Returns how many they are."""
+        self._chosen = [one for one in self._mounts if str(one.meta.dialer.current) == address]
+        return len(self._chosen)
+
     async def request(self) -> int:
-        """Every mount needs an answer. Returns how many still have their first session."""
-        await asyncio.gather(*[one.meta.read(pb.Request(getattr=pb.GetAttr(ino=one.meta.root))) for one in self._mounts])
-        return sum(one.meta.session_id == session for one, session in zip(self._mounts, self._sessions, strict=True))
+        """Each chosen mount needs an answer of the leader."""
+        return len(
+            await asyncio.gather(*[one.meta.read(pb.Request(statfs=pb.StatFs(ino=one.meta.root))) for one in self._chosen])
+        )
+
+    async def expired(self) -> int:
+        return sum(one.has_expired for one in self._mounts)
 
     async def reconnects(self) -> int:
         return sum(one.meta.connector.reconnects for one in self._mounts)
@@ -130,8 +138,8 @@ class _Loop(uvloop.Loop):
 async def _serve(mounts: _Mounts) -> None:
     steps = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(steps), sys.stdin)
-    while step := (await steps.readline()).decode().strip():
-        print(json.dumps(await getattr(mounts, step)()), flush=True)
+    while words := (await steps.readline()).decode().split():
+        print(json.dumps(await getattr(mounts, words[0])(*words[1:])), flush=True)
 
 
 if __name__ == "__main__":

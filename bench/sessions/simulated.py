@@ -19,7 +19,9 @@ from keelfs.base.clock import Timer
 from keelfs.client.attr import Attr
 from keelfs.client.data.delete_worker import CLAIM_SLICES, POLL_S
 from keelfs.client.files.listings import page_request
+from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.placement import AUTO
 from keelfs.client.session.tls import Access
 from keelfs.client.statistics.reports import INTERVAL_S
 from keelfs.client.volume_url import VolumeUrl
@@ -44,14 +46,17 @@ class SimulatedMount:
     def __init__(self, meta: MetaClient, clock: SharedTime) -> None:
         self.meta = meta
         self.invalidations = 0
+        self.has_expired = False  # then it has lost its locks and open files
         self._reporting: Timer | None = None
         self._time = clock
         meta.session.unpack = lambda response: None
         meta.events.notification.subscribe(self._notified)
+        meta.events.reset.subscribe(self._reset)
 
     @classmethod
     async def connect(cls, url: VolumeUrl, name: str, *, access: Access, clock: SharedTime) -> SimulatedMount:
-        return cls(await MetaClient.connect(url, name, access=access, options=pb.Attach(leases=True), clock=clock), clock)
+        meta = await MetaClient.connect(url, name, access=access, options=pb.Attach(leases=True), node=AUTO, clock=clock)
+        return cls(meta, clock)
 
     def begin(self, number: int, *, is_slow: bool) -> None:
         """Start to report and to poll."""
@@ -79,6 +84,9 @@ class SimulatedMount:
         if notification.HasField("recall"):
             self.meta.sender.send_frame(pb.ClientFrame(returned=[notification.recall.ino]))
         self.invalidations += notification.HasField("inval_entry")
+
+    def _reset(self, reason: str) -> None:
+        self.has_expired |= reason in (DORMANT, EXPIRED)
 
     def _report(self, name: bytes, load: int, is_slow: bool, began_s: float) -> None:
         if self._reporting is not None:
