@@ -14,7 +14,8 @@ NODES = tuple(Address(f"n{number}") for number in range(5))
 
 
 def placed(session: int, sessions: int, count: int = 4, wish: str = AUTO, *, is_snapshot: bool = False) -> Placement:
-    return Placement(wish, is_snapshot, session, sessions, NODES[:count], NODES[0], dict.fromkeys(NODES, 0.0002))
+    times_s = dict.fromkeys(NODES, 0.0002)
+    return Placement(wish, is_snapshot, session, sessions, NODES[:count], NODES[0], times_s, b"%d " % session)
 
 
 def shares(sessions: int, *, is_snapshot: bool = False) -> list[int]:
@@ -44,6 +45,13 @@ def test_a_clearly_nearer_node_comes_first_and_one_that_was_never_reached_not_at
         assert (one.ranked()[2:], one.unmeasured()) == ([NODES[0]], [NODES[3]])
         firsts.add(one.ranked()[0])
     assert firsts == {NODES[1], NODES[2]}
+
+
+def test_a_new_client_first_tries_the_node_that_it_will_prefer() -> None:
+    for session in range(1, 20):
+        known = placed(session, 500)
+        assert Placement(AUTO, seed=known.seed).guessed(NODES[:4]) == known.ranked()
+        assert known.guessed(NODES) == Placement(LEADER, seed=known.seed).guessed(NODES) == NODES
 
 
 def test_the_leader_is_recognized_under_another_name() -> None:

@@ -13,8 +13,9 @@ from stream_peer import DEADLINE_S
 from test_proxies import Site
 from test_server_real_cluster import Node, grown
 
-from keelfs.client.session import cache_lease, placement
+from keelfs.client.session import cache_lease, dialer, placement
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl, parse_address
@@ -72,6 +73,30 @@ async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_
         [session] = [one for one in site.leader.server.leader_state.sessions if one.volume == meta.attachment.volume_id]
         assert (session.id, meta.connector.reconnects) == (meta.session_id, 0)
         assert [node.name for node in site.followers if node.listen == str(meta.dialer.current)] == [session.stream.proxy]
+
+
+async def test_an_attach_at_a_better_node_that_arrives_late_opens_no_second_session(site: Site, monkeypatch) -> None:
+    late: list[tuple[Any, ...]] = []
+
+    async def slow_proxies(*arguments: Any) -> Any:
+        if str(arguments[0]) == site.leader.listen:
+            return await open_stream(*arguments)
+        late.append(arguments)
+        raise StreamEnded(StreamEnd.LOST, "no answer", pending=True)
+
+    monkeypatch.setattr(placement, "FEW", -1)
+    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(dialer, "open_stream", slow_proxies)
+    async with client(site, site.leader, "auto") as meta:
+        await look(meta)
+        monkeypatch.undo()
+        session = meta.session_id
+        stream, attached, _ = await open_stream(*late[0])
+        await stream.close()
+        assert (attached.session, len(late)) == (session, 1)
+        await until(lambda: meta.connector.reconnects, "the client's next stream")
+        await look(meta)
+        assert meta.session_id == session
 
 
 async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site) -> None:

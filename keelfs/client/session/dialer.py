@@ -176,16 +176,20 @@ class Dialer:
         return placement.better(self._current, is_proxied=self.is_proxied)
 
     async def _settle(self, found: Found) -> Found:
-        """Replace the first stream with one at a better node. It has sent nothing, so the same attach gets the same session."""
+        """Resume the new session at a better node. The first attach must not be repeated: if it arrived late, it would open
+        a second session. And a session that was never resumed expires soon after it has lost its stream."""
         attach = pb.Attach()
         attach.CopyFrom(found.attach)
+        attach.session, attach.secret, attach.new_secret = found.attached.session, found.attached.secret, b""
         attach.any_node, attach.any_proxy = self.placement.takes_any_node, False
         try:
             for address in await self._better():
                 try:
-                    better = await self._attempt(address, attach, self._timeouts.proxy_s, None)
-                except StreamEnded:
+                    better = await self._attempt(address, attach, self._timeouts.proxy_s + self.crowd_s, None)
+                except StreamEnded as ended:
                     self._note_abandoned()  # it may have replaced the first stream all the same
+                    if ended.pending:  # more handshakes would not help a busy cluster
+                        break
                 else:
                     found.stream.abort()
                     self._use(better)
@@ -207,7 +211,7 @@ class Dialer:
         attach, avoid = self._attach(), self._current if others_only else None
         attach.any_node &= not others_only
         ranked = [address for address in self.placement.ranked() if address != self._lost]
-        order = [address for address in (*ranked, *self._endpoints.all) if address != avoid]
+        order = [address for address in (*ranked, *self.placement.guessed(self._endpoints.all)) if address != avoid]
         stagger_s = (self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s) + self.crowd_s
         timeout_s = self._timeouts.attach_s + 2 * self.crowd_s
         turn = Round([first, *order] if first is not None and first != avoid else order)
@@ -248,6 +252,7 @@ class Dialer:
 
     def _attach(self) -> pb.Attach:
         attach, placement = self._attach_message(), self.placement
+        placement.seed = attach.secret or attach.new_secret
         attach.any_node, attach.any_proxy = placement.takes_any_node, placement.wish != LEADER and not placement.session
         if self.access.token is not None:
             attach.token = self.access.token.current()

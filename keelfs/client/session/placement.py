@@ -1,4 +1,4 @@
-"""Decides which node should serve a client (docs/internals/proxies.md, "Which node serves a mount"). Pure logic.
+"""Decides which node should serve a client (docs/internals/proxies.md). Pure logic.
 
 Each session ranks the nodes by a hash of both (rendezvous hashing). So sessions spread evenly without asking anybody, those of
 a dead node spread over the others, and a new node takes only its share.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -36,6 +37,7 @@ class Placement:
     nodes: tuple[Address, ...] = ()
     leader: Address | None = None  # None if the cluster has no proxies
     round_trips_s: dict[Address, float] = field(default_factory=dict)  # of the nodes that have been reached
+    seed: bytes = field(default=b"", repr=False)  # the session's secret, which the client knows before its first attach
     _named: Address | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -57,6 +59,13 @@ class Placement:
         """The nodes whose round trips `ranked` lacks."""
         return [node for node in self.nodes if node not in self.round_trips_s] if self.spreads else []
 
+    def guessed(self, addresses: Sequence[Address]) -> Sequence[Address]:
+        """The order in which to try these. A new client begins where it will probably stay, which saves a TLS handshake."""
+        return sorted(addresses, key=self._hash) if self.wish == AUTO and not self.session else addresses
+
+    def _hash(self, node: Address) -> bytes:
+        return hashlib.blake2b(self.seed + str(node).encode()).digest()
+
     def ranked(self) -> list[Address]:
         """The nodes that have been reached, the best one first. Empty unless the client spreads."""
         if not self.spreads:
@@ -66,7 +75,7 @@ class Placement:
 
         def rank(node: Address) -> tuple[bool, bool, bytes]:
             is_avoided = node == self.leader and self.sessions > MANY
-            return times_s[node] > far_s, is_avoided, hashlib.blake2b(f"{self.session} {node}".encode()).digest()
+            return times_s[node] > far_s, is_avoided, self._hash(node)
 
         return list(dict.fromkeys(filter(None, (self._named, *sorted(times_s, key=rank)))))
 
