@@ -60,6 +60,7 @@ class LinkItem(_message.Message):
     PRESUME_FIELD_NUMBER: _builtins.int
     WATCH_VOLUMES_FIELD_NUMBER: _builtins.int
     VOUCH_FIELD_NUMBER: _builtins.int
+    ALIVE_FIELD_NUMBER: _builtins.int
     CONFIRMED_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
@@ -102,6 +103,10 @@ class LinkItem(_message.Message):
         """sessions of an earlier leader that have no exclusive lease, and whose caches the proxy covers"""
 
     @_builtins.property
+    def alive(self) -> Global___Numbers:
+        """channels whose mounts the proxy has heard from"""
+
+    @_builtins.property
     def shared(self) -> Global___Shared: ...
     @_builtins.property
     def awaited(self) -> Global___Change:
@@ -120,15 +125,16 @@ class LinkItem(_message.Message):
         presume: Global___Presume | None = ...,
         watch_volumes: Global___Numbers | None = ...,
         vouch: Global___Numbers | None = ...,
+        alive: Global___Numbers | None = ...,
         confirmed: _builtins.int = ...,
         shared: Global___Shared | None = ...,
         awaited: Global___Change | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "heard", b"heard", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "heard", b"heard", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "heard", b"heard", "id", b"id", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "heard", b"heard", "id", b"id", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["frame", "open", "close", "confirm", "share", "heard", "presume", "watch_volumes", "vouch", "confirmed", "shared", "awaited"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["frame", "open", "close", "confirm", "share", "heard", "presume", "watch_volumes", "vouch", "alive", "confirmed", "shared", "awaited"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 

@@ -135,7 +135,7 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     crowd, count, listed = run.crowd, options.sessions, mount / CLAIM / os.fsdecode(DIRECTORY)
     crowd.ask("reconnects")  # the tokens are signed
     with run.phase("attach"):
-        run.expect("sessions", crowd.ask("attach"), count)
+        run.expect("sessions", crowd.ask("attach", "idle"), count)
     leader, until_s = run.nodes.address(), time.monotonic() + _SPREAD_S
     while count > MANY and crowd.ask("choose", leader) and time.monotonic() < until_s:
         time.sleep(1)

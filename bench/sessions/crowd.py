@@ -87,15 +87,15 @@ class _Mounts:
             tls = ClientTlsFiles(signer.with_name("ca.crt")).context()
             self._access = [Access(tls, token=TokenSource(one)) for one in _tokens(signer, url, count)]
 
-    async def attach(self) -> int:
-        """Start the mounts, a few at a time. Returns the number of sessions."""
+    async def attach(self, state: str = "busy") -> int:
+        """Start the mounts, a few at a time. `state`: what they report, "busy" or "idle". Returns the number of sessions."""
         starting, clock = asyncio.Semaphore(_STARTING), SharedTime()
 
         async def mount(number: int, access: Access) -> SimulatedMount:
             async with starting:
                 name = f"{reports.host_of(number)}:/mnt/data"
                 made = await SimulatedMount.connect(self._url, name, access=access, clock=clock)
-            made.begin(number, is_slow=number == len(self._access) - 1)
+            made.begin(number, is_slow=number == len(self._access) - 1, is_idle=state == "idle")
             return made
 
         self._mounts = await asyncio.gather(*itertools.starmap(mount, enumerate(self._access)))

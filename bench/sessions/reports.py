@@ -35,8 +35,8 @@ def latency(count: int, seconds: float) -> Latency:
 
 @functools.lru_cache(maxsize=4096)
 def counters(load: int, age_s: int, is_slow: bool) -> bytes:
-    """An encoded MountReport without names. `is_slow`: the mount waits for its object store."""
-    work, store_s = load * age_s, 0.8 if is_slow else 0.02
+    """An encoded MountReport without names. `load` 0: the mount is idle. `is_slow`: it waits for its object store."""
+    work, store_s = load * age_s or 1, 0.8 if is_slow else 0.02
     operations = {name: latency(work * per_s, seconds) for name, (per_s, seconds) in _OPERATIONS.items()}
     report = MountReport(
         uptime_ms=1000 * age_s,
@@ -49,6 +49,6 @@ def counters(load: int, age_s: int, is_slow: bool) -> bytes:
         written_bytes=work << 18,
         dirty_bytes=load << 20,
         rss_bytes=90 << 20,
-        cpu_s=0.01 * work,
+        cpu_s=0.01 * work + 0.001 * age_s,
     )
     return report.SerializeToString()

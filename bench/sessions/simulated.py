@@ -17,7 +17,7 @@ from bench.sessions.shared_time import SharedTime
 from keelfs import __version__
 from keelfs.base.clock import Timer
 from keelfs.client.attr import Attr
-from keelfs.client.data.delete_worker import CLAIM_SLICES, POLL_S
+from keelfs.client.data.delete_worker import CLAIM_SLICES, poll_s
 from keelfs.client.files.listings import page_request
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
@@ -58,10 +58,10 @@ class SimulatedMount:
         meta = await MetaClient.connect(url, name, access=access, options=pb.Attach(leases=True), node=AUTO, clock=clock)
         return cls(meta, clock)
 
-    def begin(self, number: int, *, is_slow: bool) -> None:
-        """Start to report and to poll."""
+    def begin(self, number: int, *, is_slow: bool, is_idle: bool) -> None:
+        """Start to report and to poll. Unless the mount `is_idle`, its reports claim that programs use it."""
         name = MountReport(version=__version__, host=reports.host_of(number), mountpoint="/mnt/data").SerializeToString()
-        self._report_now = functools.partial(self._report, name, 1 + number % _LOADS, is_slow, time.monotonic())
+        self._report_now = functools.partial(self._report, name, 0 if is_idle else 1 + number % _LOADS, is_slow, time.monotonic())
         self.meta.events.stream_started.subscribe(self._report_now)
         self._report_now()
         self._poll()
@@ -98,6 +98,6 @@ class SimulatedMount:
     def _poll(self) -> None:
         def answered(answer: asyncio.Future[pb.Response]) -> None:
             answer.exception()
-            self._time.call_later(POLL_S, self._poll)
+            self._time.call_later(poll_s(self.meta.dialer.placement.sessions), self._poll)
 
         self.meta.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES))).add_done_callback(answered)

@@ -189,6 +189,7 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
         meta.settings.objects(config.url.volume),
         meta.settings.block_bytes,
         owner_id=lambda: OwnerId(meta.attachment.cluster, meta.settings.uuid),
+        sessions=lambda: meta.dialer.placement.sessions,
     )
     meta.events.deletes_waiting.subscribe(deletes.wake)
     deletes.start()

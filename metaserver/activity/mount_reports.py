@@ -119,6 +119,15 @@ def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
     return (one for operation, one in by_operation.items() if operation != "lock")
 
 
+def gist(raw: bytes) -> int:
+    """A hash of a report without the fields that change in an idle mount too."""
+    with contextlib.suppress(DecodeError):
+        report = MountReport.FromString(raw)
+        report.uptime_ms = report.cpu_s = report.rss_bytes = 0
+        raw = report.SerializeToString(deterministic=True)
+    return hash(raw)
+
+
 class MountReports:
     """Of one session at one leader. Times are monotonic seconds."""
 

@@ -164,6 +164,11 @@ class _Downlink:
         if (channel := self._channels.get(item.id)) is not None:
             channel.close()
 
+    def alive(self, item: link_pb2.LinkItem) -> None:
+        for channel in filter(None, map(self._channels.get, item.alive.numbers)):
+            if channel.session is not None:
+                self._leader.sessions.spoke(channel.session)
+
     # --- the link's lease ---
 
     def confirm(self, item: link_pb2.LinkItem) -> None:
@@ -249,6 +254,7 @@ _ITEMS: Final[dict[str, Callable[[_Downlink, link_pb2.LinkItem], None]]] = {
     "frame": _Downlink.take,
     "open": _Downlink.open,
     "close": _Downlink.close,
+    "alive": _Downlink.alive,
     "confirm": _Downlink.confirm,
     "share": _Downlink.share,
     "heard": _Downlink.heard,
@@ -280,6 +286,10 @@ class _Channel:
         self._held_bytes = 0
         self._is_waiting = False
         self._flush_due = False
+
+    @property
+    def session(self) -> LiveSession | None:
+        return self._attached[0] if self._attached is not None else None
 
     @property
     def _is_open(self) -> bool:

@@ -20,7 +20,7 @@ from typing import Final
 from keelfs.core import footprint
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
+from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
 from keelfs.metaserver.proxy.link import Outlet
 from keelfs.metaserver.proxy.shared_leases import READS, stays_in_snapshot
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
@@ -43,6 +43,7 @@ _LEASING: Final = frozenset(("mkdir", "acquire_lease"))
 _LOCKING: Final = frozenset(("set_lock", "lock_wait"))
 #: A proxy passes on about this many reports a second. The next one of a mount has what a skipped one had.
 _REPORTS_PER_S: Final = 100
+_IDLE_REPORTS_PER_S: Final = 5  # the same, of mounts that have done nothing
 _HEARTBEATS_PER_TTL: Final = 3
 
 
@@ -97,6 +98,10 @@ class Channel:
         assert self._outlet is not None
         self._outlet.send(frame.SerializeToString())
 
+    def keep_alive(self) -> None:
+        if self.uplink.link.is_open:
+            self.uplink.alive.add(self._number)
+
     def close(self) -> None:
         self._opening = None
         if self._outlet is not None:
@@ -133,8 +138,10 @@ class ProxiedSession:
         self._attached = attached
         self._unanswered: dict[int, tuple[int, bool]] = {}  # by id: the request's bytes, and whether it is one of _SHOWING
         self._report = b""
+        self._gist: int | None = None  # of the last report that was kept
         self._reported_s = -math.inf
-        self._sent_s = proxy.clock()
+        self._acked_seq = 0  # as the leader was last told
+        self._heartbeat_due_s = -math.inf  # the leader soon closes a new session that it has not heard from
         self._heartbeat_s = attached.ttl_ms / 1000 / _HEARTBEATS_PER_TTL if attached is not None else math.inf
 
     @property
@@ -174,10 +181,17 @@ class ProxiedSession:
         if frame.holds_follow and frame.heard and self.stream is not None:
             proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.heard))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
-            self._report = frame.report
-        is_report_due = bool(frame.report) and now_s >= self._reported_s + proxy.count() / _REPORTS_PER_S
-        if is_report_due or now_s >= self._sent_s + self._heartbeat_s:
+            before_gist, self._gist = self._gist, gist(frame.report)
+            if self._gist != before_gist or frame.detach or now_s >= self._reported_s + proxy.count() / _IDLE_REPORTS_PER_S:
+                self._report = frame.report
+        if self._report and now_s >= self._reported_s + min(proxy.count() / _REPORTS_PER_S, self._heartbeat_s):
             self._send(meta_pb2.ClientFrame(report=self._report))
+        elif now_s >= self._heartbeat_due_s:
+            self._heartbeat_due_s = now_s + self._heartbeat_s
+            if self.session.acked_seq != self._acked_seq:
+                self._send(meta_pb2.ClientFrame())
+            elif self._channel is not None:
+                self._channel.keep_alive()
 
     def renew(self, stream: Stream) -> bool:
         if stream.snapshot:
@@ -236,9 +250,10 @@ class ProxiedSession:
             self._proxy.interest.watch(stream, request.lookup.parent)
 
     def _send(self, frame: meta_pb2.ClientFrame) -> None:
-        self._sent_s, frame.acked_seq = self.session.heard_s, self.session.acked_seq
+        self._acked_seq = frame.acked_seq = self.session.acked_seq
+        self._heartbeat_due_s = self.session.heard_s + self._heartbeat_s
         if frame.report:
-            self._report, self._reported_s = b"", self._sent_s
+            self._report, self._reported_s = b"", self.session.heard_s
         if self._channel is not None:
             self._channel.send(frame)
 

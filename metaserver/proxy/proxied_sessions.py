@@ -59,6 +59,7 @@ _log = get_logger(__name__)
 
 ALONE_S: Final = 3600.0
 _LOOK_S: Final = 0.05
+_GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for which the leader asks a majority
 #: After a failover, the mounts that wait for nothing attach again within this part of their time to live.
 _RETURN_PART: Final = 1 / 3
 _RETURNS_PER_S_MIN: Final = 20
@@ -94,7 +95,7 @@ class ProxiedSessions:
         self._is_behind = False  # a leader answers, but the state here has not reached its state
         self._notices = Notices(resources.clock)
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
-        renewals = Renewals(self._confirmations, lambda error: _NO_LEADER)
+        renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
         self._proxy = Proxy(
             txn, link, renewals, interest, acknowledgements, open_files, resources.clock, self._sessions.__len__
         )

@@ -48,6 +48,7 @@ class Uplink:
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
         #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.
         self.shared: Final[dict[int, int]] = {}
+        self.alive: Final[set[int]] = set()  # channels whose heartbeats travel with the next renewal
         self._store = resources.store
         self._clock = resources.clock
         self._awaited = awaited
@@ -81,6 +82,9 @@ class Uplink:
     def confirm(self, answered: Answered = lambda item: None) -> None:
         """Renew the link's lease."""
         self._asked_s = self._clock()
+        if self.alive:
+            self.link.send(alive=link_pb2.Numbers(numbers=self.alive))
+            self.alive.clear()
         self.ask(partial(self._confirmed, self._asked_s, answered), confirm=link_pb2.Empty())
 
     def renew_if_due(self) -> None:

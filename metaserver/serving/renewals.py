@@ -28,7 +28,9 @@ class Renewals:
         barrier: Barrier | None,
         ending_of: Callable[[ReplicationError], Ending],
         may_hold: Callable[[int], bool] = lambda session: True,
+        gather_s: float = GATHER_S,
     ) -> None:
+        self._gather_s = gather_s
         self._may_hold = may_hold
         self._barrier = barrier
         self._ending_of = ending_of
@@ -40,7 +42,7 @@ class Renewals:
             self._answer((stream,), None)
             return
         if not self._asking:
-            asyncio.get_running_loop().call_later(GATHER_S, self._confirm, self._barrier)
+            asyncio.get_running_loop().call_later(self._gather_s, self._confirm, self._barrier)
         self._asking.add(stream)
 
     def _confirm(self, barrier: Barrier) -> None:

@@ -201,13 +201,15 @@ class SessionStreams:
                 self._review(session)
 
     async def review_sessions(self) -> None:
-        """Check all sessions against their grants, again and again. Thousands take turns, but expiry does not wait."""
+        """Check all sessions against their grants, again and again. Thousands take turns, but expiry does not wait.
+        A proxy checks its own mounts, and ends their streams."""
         for turn in itertools.count():
             await asyncio.sleep(REVIEW_S)
             every, now_s = self.all_sessions(), self._resources.policy.clock()
-            turns = 1 + len(every) // REVIEWS_PER_TURN
-            due = every[turn % turns :: turns]
-            if turns > 1:
+            own = [one for one in every if one.stream is None or one.stream.watcher is None]
+            turns = 1 + len(own) // REVIEWS_PER_TURN
+            due = own[turn % turns :: turns]
+            if len(due) < len(every):
                 due += [one for one in every if one.permit is not None and one.permit.expires_s <= now_s]
             async for session in paced(due):
                 self._review(session)

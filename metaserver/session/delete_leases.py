@@ -121,11 +121,12 @@ class Deletes:
     def announce(self, sessions: Iterable[LiveSession]) -> None:
         """For each volume with slices to delete, notify one connected session. Call this regularly."""
         self._note()
+        waiting = self._survey()
         by_volume: dict[int, list[LiveSession]] = {}
-        for session in sessions:
+        for session in sessions if waiting else ():
             if session.stream is not None:
                 by_volume.setdefault(session.volume, []).append(session)
-        for volume, due in self._survey().items():
+        for volume, due in waiting.items():
             if not (candidates := by_volume.get(volume)):
                 continue
             chosen = next((s for s in candidates if s.id > self._turn.get(volume, 0)), candidates[0])

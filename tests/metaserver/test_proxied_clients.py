@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -19,10 +20,13 @@ from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_strea
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl, parse_address
+from keelfs.metaserver.proxy import proxied_session
 from keelfs.metaserver.proxy.proxied_session import ProxiedSession
+from keelfs.metaserver.serving import leader_activity
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.report_pb2 import MountReport
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -118,6 +122,37 @@ async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monke
     monkeypatch.setattr(cache_lease, "TRUSTED_S", 0.1)
     async with client(site, proxy, proxy.listen) as meta:
         await until(lambda: str(meta.dialer.current) != proxy.listen, "another node")
+
+
+async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", math.inf)
+    monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", 1e-6)
+    monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
+    monkeypatch.setattr(leader_activity, "REPORTS_PER_S", math.inf)
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        reports = site.leader.server.leader_state.sessions.get(meta.session_id).reports
+
+        async def shown(report: MountReport) -> int:
+            meta.sender.send_frame(pb.ClientFrame(report=report.SerializeToString()))
+            await meta.read(pb.Request(statfs=pb.StatFs(ino=meta.root)))  # follows the report to the leader
+            return reports.moment.uptime_ms
+
+        await look(meta)
+        assert await shown(MountReport(uptime_ms=1)) == 1
+        assert await shown(MountReport(uptime_ms=2, cpu_s=1, rss_bytes=1)) == 1
+        assert await shown(MountReport(uptime_ms=3, dirty_bytes=1)) == 3
+        monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", math.inf)
+        assert await shown(MountReport(uptime_ms=4, dirty_bytes=1)) == 4
+
+
+async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_leader(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
+    monkeypatch.setattr(ProxiedSession, "_send", lambda self, frame: None)
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        session = site.leader.server.leader_state.sessions.get(meta.session_id)
+        heard_s = session.heard_s
+        await until(lambda: session.used and session.heard_s > heard_s, "a heartbeat")
+        monkeypatch.undo()
 
 
 @pytest.mark.parametrize("leads_next", [False, True])

@@ -30,12 +30,18 @@ if TYPE_CHECKING:
     from keelfs.objects.ownership import OwnerId
 
 POLL_S: Final = 30.0
+_POLLING: Final = 512  # with more sessions, each one polls less often
 #: Slices per batch. A batch must be finished before its claim expires.
 CLAIM_SLICES: Final = 64
 _RETRY: Final = RetryPolicy(1.0, 60.0, jitter=0.5)
 CLOSE_S: Final = 5.0
 
 _log = get_logger(__name__)
+
+
+def poll_s(sessions: int) -> float:
+    """The interval between polls, in a cluster with so many sessions."""
+    return POLL_S * max(1, sessions / _POLLING)
 
 
 class DeleteWorker:
@@ -49,16 +55,18 @@ class DeleteWorker:
         block_bytes: int,
         *,
         owner_id: Callable[[], OwnerId],
+        sessions: Callable[[], int] = int,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`owner_id`: the current owner of the volume's objects, for which this worker deletes."""
+        """`owner_id`: the current owner of the volume's objects, for which this worker deletes. `sessions`: of the cluster."""
         self.deleted = 0  # slices reported gone
         self._client = client
         self._store = store
         self._objects = objects
         self._block_bytes = block_bytes
         self._owner_id = owner_id
+        self._sessions = sessions
         self._clock = clock or LoopClock()
         self._backoff = Backoff(_RETRY, rng=rng)
         self._woken = asyncio.Event()
@@ -99,7 +107,7 @@ class DeleteWorker:
 
     async def _wait(self) -> None:
         """Wait until woken or until the next poll."""
-        timer = self._clock.call_later(POLL_S, self._woken.set)
+        timer = self._clock.call_later(poll_s(self._sessions()), self._woken.set)
         try:
             await self._woken.wait()
         finally:
