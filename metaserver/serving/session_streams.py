@@ -205,11 +205,10 @@ class SessionStreams:
         A proxy checks its own mounts, and ends their streams."""
         for turn in itertools.count():
             await asyncio.sleep(REVIEW_S)
-            every, now_s = self.all_sessions(), self._resources.policy.clock()
-            own = [one for one in every if one.stream is None or one.stream.watcher is None]
-            turns = 1 + len(own) // REVIEWS_PER_TURN
-            due = own[turn % turns :: turns]
-            if len(due) < len(every):
+            every = [one for one in self.all_sessions() if one.stream is None or one.stream.watcher is None]
+            turns, now_s = 1 + len(every) // REVIEWS_PER_TURN, self._resources.policy.clock()
+            due = every[turn % turns :: turns]
+            if turns > 1:
                 due += [one for one in every if one.permit is not None and one.permit.expires_s <= now_s]
             async for session in paced(due):
                 self._review(session)

@@ -37,7 +37,7 @@ LOCKS_MAX: Final = 1 << 18
 #: Journals and resumed sessions cannot be refused. Above this number of open files, sessions are closed.
 OPEN_FENCED: Final = 2 * OPEN_MAX
 SURVEY_S: Final = 1.0
-_SESSIONS_PER_SURVEY: Final = 4096  # with more, surveys are less frequent
+_SESSIONS_PER_SURVEY: Final = 512  # with more, surveys are less frequent
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,9 +154,9 @@ class Budgets:
 
     # --- sums ---
 
-    async def run(self, fence: Callable[[int, str], None], every: Callable[[], Iterable[LiveSession]]) -> None:
+    async def run(self, fence: Callable[[int, str], None], every: Callable[[], Sequence[LiveSession]]) -> None:
         while True:
-            await asyncio.sleep(SURVEY_S * (1 + len(self.sessions) // _SESSIONS_PER_SURVEY))
+            await asyncio.sleep(SURVEY_S * (1 + len(every()) // _SESSIONS_PER_SURVEY))
             await self.survey(fence, every())
 
     async def survey(self, fence: Callable[[int, str], None], every: Iterable[LiveSession]) -> None:
