@@ -61,7 +61,8 @@ class SimulatedMount:
     def begin(self, number: int, *, is_slow: bool, is_idle: bool) -> None:
         """Start to report and to poll. Unless the mount `is_idle`, its reports claim that programs use it."""
         name = MountReport(version=__version__, host=reports.host_of(number), mountpoint="/mnt/data").SerializeToString()
-        self._report_now = functools.partial(self._report, name, 0 if is_idle else 1 + number % _LOADS, is_slow, time.monotonic())
+        load = 0 if is_idle else 1 + number % _LOADS
+        self._report_now = functools.partial(self._report, name, load, is_slow, time.monotonic())
         self.meta.events.stream_started.subscribe(self._report_now)
         self._report_now()
         self._poll()

@@ -113,7 +113,7 @@ def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
         kinds.append(kind)
         handle(*given)
 
-    for kind in handlers.keys() - {"confirm"}:
+    for kind in handlers.keys() - {"confirm", "alive"}:
         monkeypatch.setitem(handlers, kind, partial(counted, kind, handlers[kind]))
     return kinds
 

@@ -1,4 +1,4 @@
-"""Decides which node should serve a client (docs/internals/proxies.md). Pure logic.
+"""Decides which node should serve a client (docs/internals/proxies.md, "Which node serves a mount"). Pure logic.
 
 Each session ranks the nodes by a hash of both (rendezvous hashing). So sessions spread evenly without asking anybody, those of
 a dead node spread over the others, and a new node takes only its share.
