@@ -89,7 +89,6 @@ class LocalMeta:
             ServerResources(
                 ServerConfig(Path()),
                 self.store,
-                self.store.view,
                 state,
                 pressure,
                 SimpleNamespace(is_on=False),
