@@ -104,11 +104,16 @@ class Place:
             if error.errno in _GONE:
                 return None
             raise
-        runs = [[run[1].decode("latin-1"), len(run[0])] for run in _RUNS.finditer(data)]
+        runs = _runs(data)
         runs += [[f"but a size of {size}", 0] for size in sorted(sizes - {len(data)})]
-        if cached.get(about.st_ino, b"") != data[:former_size]:
-            runs.append(["but other bytes through an open descriptor", 0])
+        if (shown := cached.get(about.st_ino, b"")) != data[:former_size]:
+            runs.append([f"but {_runs(shown)} through an open descriptor", 0])
         return [about.st_mode, int(about.st_mtime), _mark(path), runs]
+
+
+def _runs(data: bytes) -> list[list[Any]]:
+    """Each run of equal bytes, as its letter and its length."""
+    return [[run[1].decode("latin-1"), len(run[0])] for run in _RUNS.finditer(data)]
 
 
 def _fail(error: OSError) -> None:
