@@ -35,6 +35,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
+from keelfs.client.cache.staleness import Overtakes
 from keelfs.client.files.permission import keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
@@ -372,8 +373,14 @@ class Notifications:
         self._pages = ThreadPoolExecutor(1, thread_name_prefix="fuse-pages")
         self._names = ThreadPoolExecutor(1, thread_name_prefix="fuse-names")
         self._dropping: dict[int, Future[None]] = {}  # inode -> the latest order to drop its pages
+        self._invalidated: Overtakes[int] = Overtakes()
+
+    def watch(self, ino: int) -> Callable[[], bool]:
+        tick = self._invalidated.tick
+        return lambda: self._invalidated.hit(ino, tick)
 
     def invalidate_inode(self, ino: int, *, data: bool) -> None:
+        self._invalidated.mark(ino)
         if ino in self._adapter.nodes:
             nodeid = self._adapter.nodeid(ino)
             # Attributes need no lock, and must be invalidated before any further answer (fuseclient/kernel/notify.py).

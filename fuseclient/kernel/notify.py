@@ -184,6 +184,11 @@ class KernelNotifier:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
         self._forget_attributes(nodeid)
 
+    def watch(self, ino: int) -> Callable[[], bool]:
+        """See KernelCache. A drop invalidates the attributes again when it begins."""
+        tick, is_queued = self.invalidated.tick, self.pages.is_queued(self._nodeid(ino))
+        return lambda: is_queued or self.invalidated.hit(ino, tick)
+
     def _forget_attributes(self, nodeid: int) -> None:
         if self._started and not self._closed:
             try:

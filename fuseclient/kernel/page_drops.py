@@ -54,6 +54,10 @@ class PageDrops:
         with self._changed:
             return self._running and (key in self._queued or key in self._writing)
 
+    def is_queued(self, key: Hashable) -> bool:
+        with self._changed:
+            return self._running and key in self._queued
+
     def dropped(self, key: Hashable) -> asyncio.Future[None] | None:
         """Completes when the kernel has dropped the inode's current pages. None: there is nothing to wait for."""
         with self._changed:

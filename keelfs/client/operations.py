@@ -11,7 +11,7 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 from keelfs.base.buffers import Buffer
@@ -117,6 +117,9 @@ class KernelCache(Protocol):
 
     def invalidate_inode(self, ino: int, *, data: bool) -> None:
         """Drop the attributes, and with `data` also the pages."""
+
+    def watch(self, ino: int) -> Callable[[], bool]:
+        """Returns a function that tells whether an invalidation of the inode may have reached the kernel since this call."""
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Drop the name in that directory, and the directory's cached listing."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import signal
 import socket
@@ -10,12 +11,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from keelfs.admin.mounting.live_statistics import report_of
-from tests.cluster import Cluster
+from tests.cluster import Cluster, reach_through
 from tests.integration.object_servers import Bucket
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import DEADLINE_S, wait_for
@@ -56,6 +58,10 @@ class Gate(Proxy):
     def _serve(self, client: socket.socket, server: socket.socket) -> None:
         self._passes.wait()
         super()._serve(client, server)
+
+    @property
+    def is_used(self) -> bool:
+        return bool(self._open)
 
     @contextlib.contextmanager
     def hanging(self) -> Iterator[None]:
@@ -126,3 +132,27 @@ def test_the_timeout_ends_a_read_and_the_next_one_works(site: tuple[Cluster, Gat
             return path.read_bytes()
 
     assert wait_for(read) == DATA
+
+
+def test_a_read_that_gets_its_data_while_disconnected_ends_where_the_file_was_cut(site: tuple[Cluster, Gate]) -> None:
+    """The read failed, so that the kernel would repeat it. The reconnect overtook the repetition, which then ended in zeros."""
+    cluster, store = site
+    there = cluster.home / "writer/cut"
+    there.write_bytes(DATA[:20_000])
+    with Proxy(int(cluster.address.rpartition(":")[2])) as line, ThreadPoolExecutor(1) as thread:
+        reach_through(line.port)
+        here = cluster.mount("away", url=cluster.url.replace(cluster.address, f"127.0.0.1:{line.port}")) / "cut"
+        with open(here, "rb", buffering=0) as held:
+            os.truncate(there, 7)
+            wait_for(lambda: not store.is_used, "the end of earlier requests")
+            with store.hanging():
+                # Unlike os.pread, the C function does not hide EINTR.
+                reading = thread.submit(ctypes.CDLL(None).read, held.fileno(), found := ctypes.create_string_buffer(100), 100)
+                wait_for(lambda: store.is_used, "the request for the data")
+                line.off()
+                wait_for(lambda: "is lost" in cluster.log("away"), "the mount to notice")
+            wait_for(lambda: not store.is_used, "the data")
+            line.on()
+            assert reading.result() == 7
+            assert found[:7] == DATA[:7]
+        cluster.unmount("away")

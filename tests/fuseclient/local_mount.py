@@ -53,6 +53,10 @@ class Kernel:
     def invalidate_inode(self, ino: int, *, data: bool) -> None:
         self.inodes.append((ino, data))
 
+    def watch(self, ino: int) -> Callable[[], bool]:
+        count = len(self.inodes)
+        return lambda: any(one == ino for one, _ in self.inodes[count:])
+
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         self.entries.append((parent, name))
 

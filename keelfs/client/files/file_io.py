@@ -59,6 +59,7 @@ from keelfs.protos import meta_pb2 as pb
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
 _DOUBTED_MAX: Final = 1000
+_REFRESHES_MAX: Final = 3  # of one read; the file may change all the time
 _SMALL_BYTES: Final = 1 << 20  # the largest file whose commit can carry its data
 _SYSTEM: Final = Caller(0, 0, 0)
 
@@ -375,8 +376,10 @@ class FileIo:
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         """The kernel learns from a short read that another mount has shortened the file. It ignores that read if its own
-        attributes have changed since the request, and then gives programs zeros up to the size that it knows."""
-        tick = self._attrs.tick
+        attributes have changed since the request, and then gives programs zeros up to the size that it knows. So such a
+        read fails, once: the kernel's first try is a read-ahead, but a second error would reach the program."""
+        kernel = self._cache.kernel
+        is_overtaken = None if kernel is None else kernel.watch(ino)
         file = await self._current(ino, fh)
         if file.unread:
             self._first_read(file)
@@ -392,8 +395,11 @@ class FileIo:
             pieces = await _contents(file, offset, size)
         if file.shrunk:
             file.shrunk = False
-            if not self._attrs.fresh(ino, tick):
-                raise FsError(errno.EINTR)  # the kernel's first try is a read-ahead, so after an error it reads the page again
+            if is_overtaken is not None and is_overtaken():
+                for _ in range(_REFRESHES_MAX):  # do the waiting now: a reconnect would overtake the repetition, too
+                    if file.stale:
+                        await _contents(await self._current(ino, fh), offset, size)
+                raise FsError(errno.EINTR)
         return pieces
 
     async def _current(self, ino: int, fh: int) -> OpenFile:

@@ -106,9 +106,8 @@ class MetadataCache:
             file = self.files.get(ino)
             if file is not None:
                 file.refresh(newest)
-                file.pages_dropped = False
-                if file.stale and self.attrs.fresh(ino, tick):
-                    file.stale = False
+                if self.attrs.fresh(ino, tick):
+                    file.stale = file.pages_dropped = False
         return newest
 
     def learn_map(self, attr: Attr, first: ChunkMap, tick: int) -> None:
