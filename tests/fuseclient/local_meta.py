@@ -99,6 +99,7 @@ class LocalMeta:
             )
         )
         state.observers = self.leader.observers
+        self.store.on_written = self.leader.pages.written
         self.writes: _Writes = self.leader.writes
         self.volume = self.writes.apply(ops.Item(0, 0, 0, ops.CreateVolume("vol", settings_json, 0, 0, 0o755)))[0].first
         self.root = ROOT
