@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from stream_peer import DEADLINE_S
+from structlog.testing import capture_logs
 from test_proxies import Site
 from test_server_real_cluster import Node, grown
 
@@ -67,6 +68,14 @@ async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:
     async with client(site, site.followers[0], "auto") as meta:
         assert str(meta.dialer.current) == site.leader.listen
     assert not any(node.server._leadership.proxy_state for node in site.nodes)  # noqa: SLF001
+
+
+async def test_a_client_warns_if_its_preferred_node_is_unknown(site: Site) -> None:
+    for wish, warnings in ((site.leader.listen, 0), ("127.0.0.1:1", 1)):
+        with capture_logs() as logs:
+            async with client(site, site.leader, wish):
+                pass
+        assert sum("preferred node is unknown" in one["event"] for one in logs) == warnings
 
 
 async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_session(site: Site, monkeypatch) -> None:

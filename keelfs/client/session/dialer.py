@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.clock import Clock
 from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
 from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.redial import LEARNED_MAX, Endpoints, Round
@@ -31,6 +32,8 @@ from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb
+
+_log = get_logger(__name__)
 
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
@@ -159,7 +162,12 @@ class Dialer:
         is_first = not self.placement.session
         found = await self._search(first, others_only, last)
         self._use(found)
-        return await self._settle(found) if is_first else found
+        if is_first:
+            found = await self._settle(found)
+            if self.placement.names_no_node(found.address):
+                nodes = ", ".join(map(str, self.placement.nodes))
+                _log.warning("the preferred node is unknown, so another one serves; prefer one of these addresses", nodes=nodes)
+        return found
 
     async def better_node(self) -> Address | None:
         """A node that ranks above the one in use, and would serve the session now."""

@@ -79,6 +79,10 @@ class Placement:
 
         return list(dict.fromkeys(filter(None, (self._named, *sorted(times_s, key=rank)))))
 
+    def names_no_node(self, serving: Address) -> bool:
+        """Whether the wish is an address that the cluster does not list, and not another name of the node that serves."""
+        return bool(self.nodes) and self._named not in (None, serving, *self.nodes)
+
     def better(self, address: Address, *, is_proxied: bool) -> list[Address]:
         """The nodes to which a client at this address should move, the best one first."""
         if not self.spreads:
