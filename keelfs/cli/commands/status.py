@@ -147,6 +147,9 @@ def status(
     _show_backups(view.backups)
     _show_cas(view.cas)
     show_server(reply)
+    for node in view.nodes:
+        if node.name == view.leader and reply.role not in _LEADING:
+            show(f"only the leader lists the mounts; see them with: keelfs status {node.client}")
 
 
 def _show_health(view: ClusterView, verdict: Verdict) -> None:
