@@ -55,7 +55,7 @@ NODE: Final[Group[Server, Server]] = Group(
             ("version", "cluster", "name"),
         ),
         Metric(
-            "keelfs_node_is_leader", "gauge", "1 if this node leads and serves clients.", lambda it: it.leader_state is not None
+            "keelfs_node_is_leader", "gauge", "1 if this node leads and makes changes.", lambda it: it.leader_state is not None
         ),
         Metric("keelfs_node_has_leader", "gauge", "1 if this node knows a leader.", lambda it: bool(it.admin.members().leader)),
         Metric(
