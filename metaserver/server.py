@@ -194,7 +194,7 @@ class Server:
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
         make_directory(directory, strict=True)
-        store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes)
+        store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes, has_log=True)
         try:
             machine.require_format(store)
         except CorruptState as error:

@@ -61,9 +61,9 @@ class LayeredStore:
         self.delete = self._hot.delete
 
     @classmethod
-    def open(cls, directory: Path, *, map_bytes: int = MAP_BYTES, create: bool = True) -> LayeredStore:
+    def open(cls, directory: Path, *, map_bytes: int = MAP_BYTES, create: bool = True, has_log: bool = False) -> LayeredStore:
         """Like LmdbStore.open."""
-        return cls(LmdbStore.open(directory, map_bytes=map_bytes, create=create))
+        return cls(LmdbStore.open(directory, map_bytes=map_bytes, create=create, has_log=has_log))
 
     @property
     def index_applied(self) -> int:

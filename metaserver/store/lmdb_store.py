@@ -40,7 +40,7 @@ from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt,
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_errors import translate, translated
 from keelfs.metaserver.store.pacing import rest, sorted_runs
-from keelfs.metaserver.store.page_walk import PageFile
+from keelfs.metaserver.store.page_walk import PageFile, undo_lost_commit
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.record import Record
 from keelfs.metaserver.store.state_copy import CopyPipe
@@ -90,11 +90,13 @@ class LmdbStore:
         readonly: bool = False,
         verify: bool = False,
         readahead: bool = False,
+        has_log: bool = False,
     ) -> LmdbStore:
         """Open the store in `directory`. With `create`, an empty one is created if there is none.
 
         A read-only store takes no lock and can read one that a server has open; it sees checkpoints only. `verify` reads every
-        page first. `readahead` is for a process that reads most of the state. Raises StoreError and its subclasses.
+        page first. `readahead` is for a process that reads most of the state. `has_log`: the caller replays a log, and
+        refuses a gap before it; so a checkpoint that the disk has lost is undone. Raises StoreError and its subclasses.
         """
         if create and not readonly:
             _make_directory(directory)
@@ -102,6 +104,8 @@ class LmdbStore:
             raise StoreMissing(f"no metadata directory at {directory}")
         lock_fd = -1 if readonly else _take_lock(directory / "keelfs.lock")
         try:
+            if has_log:
+                _undo_lost_checkpoint(directory / "data.mdb")
             return cls._open_locked(directory, map_bytes, create, readonly, verify, readahead, lock_fd)
         except BaseException:
             if lock_fd >= 0:
@@ -405,6 +409,12 @@ class DiskReader:
         with self._lock, suppress(lmdb.Error):
             self._txn.abort()
         self._on_closed(self)
+
+
+def _undo_lost_checkpoint(data: Path) -> None:
+    with translated(data), suppress(StoreCorrupt):  # opening it says what is wrong
+        if data.exists() and undo_lost_commit(data):
+            _log.warning("the disk has lost the last checkpoint, so the log restores it; check the disk", file=str(data))
 
 
 def _map_for(map_bytes: int, file_bytes: int) -> int:

@@ -19,6 +19,7 @@ import os
 import struct
 from bisect import bisect_right
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -48,6 +49,7 @@ class _Meta(NamedTuple):
     txn: int
     page_bytes: int
     roots: tuple[int, int]
+    last_page: int
 
 
 class Leaf(NamedTuple):
@@ -70,9 +72,30 @@ class Span(NamedTuple):
 def check_pages(path: Path) -> None:
     """Raise StoreCorrupt when a page that is referred to is missing or is not what the reference says."""
     with PageFile(path) as file:
-        for root in file.meta.roots:
-            if root != _NO_PAGE:
-                file.check_tree(root)
+        file.check_commit(file.meta)
+
+
+def undo_lost_commit(path: Path) -> bool:
+    """Go back to the commit before, if the last one lacks pages, and the file has not grown by it. Returns whether it did.
+
+    When ext4 fails, fdatasync may report success for appended pages whose journal transaction was aborted. LMDB then overwrites
+    its header, which needs no journal. A commit changes no page of the one before. Raises StoreCorrupt, OSError.
+    """
+    with PageFile(path) as file:
+        at = file.meta.txn % 2 * file.page_bytes  # the two headers take turns
+        before_at = file.page_bytes - at
+        before = _read_meta(file.fileno(), path, before_at)
+        if not file.size // file.page_bytes - 1 <= before.last_page < file.meta.last_page:
+            return False
+        with suppress(StoreCorrupt):
+            file.check_commit(file.meta)
+            return False
+        file.check_commit(before)
+    with path.open("r+b", buffering=0) as out:  # the header keeps its transaction's number
+        trees = os.pread(out.fileno(), 2 * _TREE.size + _PAGE_NUMBER.size, before_at + _META_TREES_AT)
+        os.pwrite(out.fileno(), trees, at + _META_TREES_AT)
+        os.fdatasync(out.fileno())
+    return True
 
 
 def _newest_meta(fd: int, path: Path) -> _Meta:
@@ -93,8 +116,8 @@ def _read_meta(fd: int, path: Path, at: int) -> _Meta:
     page_bytes = free[0]
     if page_bytes & (page_bytes - 1) or not 512 <= page_bytes <= 65536:
         raise StoreCorrupt(f"{path}: its header gives a page size of {page_bytes}")
-    (txn,) = _PAGE_NUMBER.unpack_from(head, _META_LAST_AT + _PAGE_NUMBER.size)
-    return _Meta(txn, page_bytes, (free[7], main[7]))
+    last_page, txn = struct.unpack_from("<QQ", head, _META_LAST_AT)
+    return _Meta(txn, page_bytes, (free[7], main[7]), last_page)
 
 
 class PageFile:
@@ -161,6 +184,11 @@ class PageFile:
             high = _key_at(page, offsets[child + 1]) if child + 1 < len(offsets) else high
             number = _child_at(page, offsets[child])
         raise StoreCorrupt(f"{self._path}: page {number} is damaged")
+
+    def check_commit(self, meta: _Meta) -> None:
+        for root in meta.roots:
+            if root != _NO_PAGE:
+                self.check_tree(root)
 
     def check_tree(self, number: int, depth: int = 0) -> None:
         """The page `number` and everything below it."""

@@ -109,6 +109,24 @@ def test_a_truncated_file_is_refused_and_does_not_kill_the_process(filled: Path,
             LmdbStore.open(filled, verify=verify)
 
 
+def test_only_a_checkpoint_that_was_lost_as_a_whole_is_undone_and_only_with_a_log(filled: Path) -> None:
+    size = (filled / "data.mdb").stat().st_size
+    for index in (8, 9):  # with either of LMDB's two headers
+        store = LmdbStore.open(filled)
+        store.write({b"Ilost": bytes(100_000), b"I000001": None}, 10, NO_DIGEST)
+        store.close()
+        for left, has_log in ((size + 4096, True), (size, False)):
+            os.truncate(filled / "data.mdb", left)
+            with pytest.raises(StoreCorrupt, match="is truncated"):
+                LmdbStore.open(filled, has_log=has_log)
+        store = LmdbStore.open(filled, has_log=True, verify=True)
+        assert (store.index, store.get(b"Ilost"), store.get(b"I000001")) == (index - 1, None, b"x" * 200)
+        store.write({b"Inew": b"1"}, index, NO_DIGEST)
+        store.write({b"Inew": b"2"}, index, NO_DIGEST)
+        store.close()
+        size = (filled / "data.mdb").stat().st_size
+
+
 def test_whatever_is_cut_off_the_store_is_whole_or_refused(filled: Path) -> None:
     size = (filled / "data.mdb").stat().st_size
     refused = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import struct
 import subprocess
 import sys
@@ -12,12 +13,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from stream_peer import ino_of, serving
 from test_applier_images import Node, layered, other, pairs_of  # noqa: F401  # fixtures
 
 from keelfs.core import codec, keys
 from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
 from keelfs.metaserver.store import lmdb_store, marks, state_copy, state_stream
+from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 
 # ruff: noqa: F811
@@ -146,3 +149,18 @@ async def test_ranges_cover_every_key_once(layered: Node, monkeypatch: pytest.Mo
         assert (digest.state, digest.keys) == state_stream.digest_of(pairs[at : at + 70])
         after = digest.end
     assert not after
+
+
+async def test_the_log_restores_a_checkpoint_that_the_disk_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data, names = tmp_path / "state" / "data.mdb", [b"%0250d" % number for number in range(100)]
+    monkeypatch.setattr(Checkpointer, "_arm", lambda _: SimpleNamespace(cancel=lambda: None))  # only the stop writes one
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        await harness.server._checkpointer.checkpoint_now()
+        size = data.stat().st_size
+        created = [ino_of(await peer.create(name)) for name in names]
+    assert data.stat().st_size > size
+    os.truncate(data, size)
+    async with serving(tmp_path, volume=False) as harness:
+        peer = await harness.peer()
+        assert [ino_of(await peer.lookup(name)) for name in names] == created
