@@ -102,6 +102,7 @@ nav:
       - Run:
           - operations/clusters.md
           - operations/sizing.md
+          - operations/long-work.md
           - operations/upgrade.md
           - operations/security.md
           - operations/replace-the-ca.md

@@ -277,8 +277,8 @@ class AdminClient:
         return self._pieces("SlicesInUse", admin_pb2.SlicesInUseRequest(copies=copies))
 
     def save_image(self) -> Iterator[admin_pb2.ImagePiece]:
-        """The state, piece by piece."""
-        return self._pieces("SaveImage", admin_pb2.SaveImageRequest())
+        """The state, piece by piece. While the node saves it, pieces without data show the progress."""
+        return self._pieces("SaveImage", admin_pb2.SaveImageRequest(progress=True))
 
     def repair(self, request: raft_pb2.Repair) -> int:
         """Change keys of a damaged state; returns how many. ESTALE: the state has changed since, and nothing was done."""

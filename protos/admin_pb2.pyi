@@ -2160,7 +2160,7 @@ class SlicesInUsePiece(_message.Message):
     SOURCE_INDEX_FIELD_NUMBER: _builtins.int
     SOURCE_NS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """of the log: all pieces are of this state"""
+    """of the log. Without `copies`, the lists may be of a later state, and `used` may have more"""
     next_slice: _builtins.int
     """numbers from here on were not given yet"""
     end: _builtins.bool
@@ -2553,12 +2553,16 @@ Global___RepairReply: _TypeAlias = RepairReply  # noqa: Y015
 class SaveImageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    progress: _builtins.bool
     def __init__(
         self,
+        *,
+        progress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2571,19 +2575,23 @@ class ImagePiece(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    SAVED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     size: _builtins.int
     data: _builtins.bytes
+    saved: _builtins.int
+    """without data: bytes that the node has written since the piece before; `size` is an estimate"""
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         size: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        saved: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "index", b"index", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "index", b"index", "saved", b"saved", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

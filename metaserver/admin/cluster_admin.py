@@ -37,6 +37,7 @@ from keelfs.raft.membership import Membership
 _log = get_logger(__name__)
 
 PIECE_BYTES: Final = 1 << 20
+PROGRESS_S: Final = 1.0
 DIGEST_WAIT_DEFAULT_S: Final = 30.0
 
 _UNKNOWN: Final = PeerProgress(reachable=False, match_index=0)
@@ -198,17 +199,17 @@ class ClusterAdmin(AdminPortService):
         if self._saving.locked():
             raise AdminError(errno.EBUSY, "busy", "another state image of this node is being saved; try again when it is done")
         async with self._saving:
-            image = await self._local.save()
+            saving, saved, sent = asyncio.create_task(self._local.save()), 0, 0
             try:
-                file = await asyncio.to_thread(image.path.open, "rb")
-            finally:
-                with contextlib.suppress(OSError):
-                    image.path.unlink()  # the open file stays; nothing is left behind when this process dies
-                    image.path.parent.rmdir()  # unless something else is in it
-            with file:
-                size = os.fstat(file.fileno()).st_size
-                sent = 0
-                while data := await asyncio.to_thread(file.read, PIECE_BYTES):
+                while not (await asyncio.wait([saving], timeout=PROGRESS_S if request.progress else None))[0]:
+                    before, saved = saved, max(saved, await asyncio.to_thread(self._local.saved_bytes))
+                    yield admin_pb2.ImagePiece(size=max(saved, self._txn.stat().used_bytes), saved=saved - before)
+                image = saving.result()
+                size = os.fstat(image.file.fileno()).st_size
+                while data := await asyncio.to_thread(image.file.read, PIECE_BYTES):
                     sent += len(data)
                     yield admin_pb2.ImagePiece(index=image.index, size=size, data=data)
                 _log.info("a state image was saved", index=image.index, bytes=sent)
+            finally:
+                if not saving.cancel() and not saving.cancelled() and saving.exception() is None:
+                    await asyncio.to_thread(saving.result().file.close)  # freeing a large file takes seconds

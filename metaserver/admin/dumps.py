@@ -92,10 +92,13 @@ class Dumps:
     async def slices_in_use(self, *, copies: bool) -> AsyncGenerator[admin_pb2.SlicesInUsePiece, None]:
         """As of now or a little later. Raises AdminError."""
         buffer, head = bytearray(), slices_in_use.LENGTH_BYTES
-        output = self._output("the search for used objects", "slices_in_use", *["copies"] * copies)
         try:
-            async with self._listing, contextlib.aclosing(output):
-                async for data in output:
+            async with self._listing, contextlib.AsyncExitStack() as stack:
+                spool = None if copies else stack.enter_context(self._txn.spooling(slices_in_use.OWNERS))
+                output = self._output("the search for used objects", "slices_in_use", str(spool.path) if spool else "copies")
+                async for data in await stack.enter_async_context(contextlib.aclosing(output)):
+                    if spool is not None and spool.error is not None:
+                        raise _Failed(f"cannot write {spool.path}: {spool.error.strerror}; check the node's disk")
                     buffer += data
                     while len(buffer) >= (end := head + int.from_bytes(buffer[:head])):
                         yield admin_pb2.SlicesInUsePiece.FromString(bytes(buffer[head:end]))

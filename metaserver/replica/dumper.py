@@ -24,47 +24,44 @@ from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica import backup_records, state_reader, tree_dump
+from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 
-def dump(state: Path, name: str, path: bytes, cluster_id: str, number: int = 0, base: str = "") -> Iterator[bytes]:
+def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int = 0, base: str = "") -> Iterator[bytes]:
     """The dump of a volume, or of the tree at `path` in it; with `number`, as that snapshot has it. The snapshot is one of the
     volume's root, or of that tree. A backup's snapshot gives its records since the backup `base`.
     Raises FsError, StoreError, CorruptState, ValueError."""
-    store = state_reader.opened(state)
-    try:
-        machine.require_format(store)
-        volume = reads.volume_by_name(store, name)
-        txn: ReadTxn = store
-        index, top, rest, snapshot = store.index, volume.root, path, None
+    machine.require_format(store)
+    volume = reads.volume_by_name(store, name)
+    txn: ReadTxn = store
+    index, top, rest, snapshot = store.index, volume.root, path, None
+    if number:
+        if (snapshot := catalog.by_number(store, volume.id, number)) is None:
+            raise ValueError("its snapshot was deleted before it began; try again")
+        txn, index = Paged(SnapshotView(store, snapshot)), snapshot.version - succession.versions_ahead(store)
+        if snapshot.directory != top:
+            top, rest = Ino(snapshot.directory), b""
+    root = reads.resolve(txn, top, rest)
+    about = tree_dump.header(store, volume, root, path=path, index=index, cluster_id=cluster_id, dump=uuid.uuid4().hex)
+    about.now_ns = time.time_ns()
+    if number:  # its inodes either still exist, or are saved under one of the volume's snapshots
+        about.nodes_max += catalog.saved_inodes(store, volume.id)
+    if snapshot is not None and snapshot.scope is catalog.Scope.BACKUP:
+        pieces = backup_records.file_of(store, about, snapshot, base)
+    else:
+        pieces = tree_dump.file_of(txn, about, root)
+    yield next(pieces)  # no renewal before the first batch: the ACLs of `root` may get other numbers
+    for piece in pieces:
+        yield piece
         if number:
-            if (snapshot := catalog.by_number(store, volume.id, number)) is None:
-                raise ValueError("its snapshot was deleted before it began; try again")
-            txn, index = Paged(SnapshotView(store, snapshot)), snapshot.version - succession.versions_ahead(store)
-            if snapshot.directory != top:
-                top, rest = Ino(snapshot.directory), b""
-        root = reads.resolve(txn, top, rest)
-        about = tree_dump.header(store, volume, root, path=path, index=index, cluster_id=cluster_id, dump=uuid.uuid4().hex)
-        about.now_ns = time.time_ns()
-        if number:  # its inodes either still exist, or are saved under one of the volume's snapshots
-            about.nodes_max += catalog.saved_inodes(store, volume.id)
-        if snapshot is not None and snapshot.scope is catalog.Scope.BACKUP:
-            pieces = backup_records.file_of(store, about, snapshot, base)
-        else:
-            pieces = tree_dump.file_of(txn, about, root)
-        yield next(pieces)  # no renewal before the first batch: the ACLs of `root` may get other numbers
-        for piece in pieces:
-            yield piece
-            if number:
-                store.renew_if_kept(keys.snapshot_age(volume.id, catalog.ANYWHERE, 0, number))
-    finally:
-        store.close()
+            store.renew_if_kept(keys.snapshot_age(volume.id, catalog.ANYWHERE, 0, number))
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the dump with the arguments described in the module docstring."""
     state, name, path, cluster_id, number, base = argv
     return state_reader.main(
-        dump(Path(state), name, bytes.fromhex(path), cluster_id, int(number), bytes.fromhex(base).decode())
+        Path(state), lambda store: dump(store, name, bytes.fromhex(path), cluster_id, int(number), bytes.fromhex(base).decode())
     )
 
 

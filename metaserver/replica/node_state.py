@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.marks import StateDigest
 from keelfs.raft.api import ClusterControl
 from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, write
+from keelfs.raft.image.transfer import SAVE_PREFIX
+from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.matching import SINGLE_TERM
@@ -23,9 +26,9 @@ IMAGES_NAME: Final = "images"  # in the data directory, as on a node of a cluste
 
 @dataclass(frozen=True, slots=True)
 class SavedImage:
-    """A file with the state as of `index`. The caller must remove it."""
+    """The state as of `index`, in an open file without a name. So nothing is left behind when this process dies."""
 
-    path: Path
+    file: BinaryIO
     index: int
 
 
@@ -67,7 +70,15 @@ class NodeState:
     async def save(self) -> SavedImage:
         """Save a state image. Raises OSError, StoreError."""
         path = await self._cluster.save_image() if self._cluster is not None else await self._save_alone()
-        return SavedImage(path, await asyncio.to_thread(self._index_of, path))
+        return await asyncio.to_thread(self._take, path)
+
+    def saved_bytes(self) -> int:
+        """How much a running `save` has written; 0 if that is not known. Blocks."""
+        drafts = f"{SAVE_PREFIX}*/*{DRAFT_SUFFIX}" if self._cluster is not None else f"*{DRAFT_SUFFIX}"
+        try:
+            return sum(path.stat().st_size for path in (self._directory / IMAGES_NAME).glob(drafts))
+        except OSError:
+            return 0
 
     async def _save_alone(self) -> Path:
         """Save a state image without members, as a cluster created from this directory would."""
@@ -91,6 +102,11 @@ class NodeState:
             capture.close()
         return path
 
-    def _index_of(self, path: Path) -> int:
-        with ImageReader(self._disk, str(path)) as reader:
-            return reader.header.index
+    def _take(self, path: Path) -> SavedImage:
+        try:
+            with ImageReader(self._disk, str(path)) as reader:
+                return SavedImage(path.open("rb"), reader.header.index)
+        finally:
+            with contextlib.suppress(OSError):
+                path.unlink()
+                path.parent.rmdir()  # unless something else is in it

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -15,21 +18,19 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.metaserver.store.room import fills_disk
 
 _NICER: Final = 5
+_LOOK_S: Final = 0.5
 
 
-def opened(state: Path) -> LmdbStore:
-    """Raises StoreError."""
-    return LmdbStore.open(state, create=False, readonly=True, readahead=True)
-
-
-def main(output: Iterator[bytes]) -> int:
+def main(state: Path, output: Callable[[LmdbStore], Iterator[bytes]]) -> int:
     """Write each piece at once, because the server ends a process that is silent for long."""
     os.nice(_NICER)
     try:
-        with open(1, "wb") as out:
-            for piece in output:
+        with closing(LmdbStore.open(state, create=False, readonly=True, readahead=True)) as store, open(1, "wb") as out:
+            threading.Thread(target=_exit_before_disk_fills, args=(store, store.data_path.stat().st_size), daemon=True).start()
+            for piece in output(store):
                 out.write(piece)
                 out.flush()
     except BrokenPipeError:
@@ -38,3 +39,16 @@ def main(output: Iterator[bytes]) -> int:
         print(f"{type(error).__name__}: {error}", file=sys.stderr)
         return ExitCode.FAILURE
     return ExitCode.OK
+
+
+def _exit_before_disk_fills(store: LmdbStore, began_bytes: int) -> None:
+    """The file grows while a transaction is kept, and the server can end only its own. The main thread may be blocked."""
+    index = store.index
+    while True:
+        size = store.data_path.stat().st_size
+        if index != store.index:
+            index, began_bytes = store.index, size
+        if fills_disk(store.data_path, size - began_bytes):
+            os.write(2, b"StoreFull: the node's disk fills up while this reads the state; add space, or write less meanwhile\n")
+            os._exit(ExitCode.FAILURE)
+        time.sleep(_LOOK_S)

@@ -10,6 +10,8 @@ prefetcher    threads that wait for the disk in place of the event loop
 view          the state as of one index, while it goes on changing
 state_stream  the state as bytes: in state images, and to be compared
 state_copy    the state as LMDB copies it: in state images, from format 8 on
+spool         what checkpoints write while another process scans the state
+room          how much of the disk readers and copies may take
 incoming      another state, until it takes the place of this one
 marks         digests of key ranges at marked indexes
 memory_store  the twin without a disk, for tests and simulation

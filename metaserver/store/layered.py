@@ -19,6 +19,7 @@ Only one thread may use this object, except for `write_frozen`. A `view` may be 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
@@ -33,6 +34,7 @@ from keelfs.metaserver.store.overlay import ABSENT, Overlay
 from keelfs.metaserver.store.pacing import STRETCH_KEYS
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE
 from keelfs.metaserver.store.residency import ResidentReads
+from keelfs.metaserver.store.spool import Spool
 from keelfs.metaserver.store.view import Source, View
 
 _T = TypeVar("_T")
@@ -136,6 +138,18 @@ class LayeredStore:
     def disk_reader(self) -> Source:
         """Like LmdbStore.reader."""
         return self._disk.reader()
+
+    @contextmanager
+    def spooling(self, prefixes: tuple[bytes, ...]) -> Iterator[Spool]:
+        """Checkpoints that begin meanwhile also write their pairs with these prefixes to a file. One at a time. Raises
+        OSError."""
+        spool = self._disk.spool = Spool(self._disk.data_path.with_name("spool"), prefixes)
+        try:
+            yield spool
+        finally:
+            self._disk.spool = None
+            with suppress(OSError):
+                spool.path.unlink()
 
     def mark_applied(self, index: int) -> None:
         check_applied(self._index_applied, index)

@@ -5,6 +5,7 @@ It owns the files of its directory:
     data.mdb           LMDB's data file. One reserved key holds the record of record.py, so that the applied index and the
                        digest change in the same transaction as the data.
     data.mdb.incoming  another state being received (incoming.py). One found at opening is left from a crash and is removed.
+    spool              what checkpoints have written while another process scans the state (spool.py).
     lock.mdb           LMDB's table of readers.
     keelfs.lock        locked with flock by the process that has the store open for writing; contains its process ID. The lock
                        is held during `adopt`, so no second server gets in while the data is replaced.
@@ -22,10 +23,9 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -34,23 +34,22 @@ import lmdb
 
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.log import get_logger
-from keelfs.metaserver.store import data_file, record
+from keelfs.metaserver.store import data_file, record, room
 from keelfs.metaserver.store.dense_writer import DenseWriter
-from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreFull, StoreMissing
+from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_errors import translate, translated
 from keelfs.metaserver.store.pacing import rest, sorted_runs
 from keelfs.metaserver.store.page_walk import PageFile, undo_lost_commit
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.record import Record
+from keelfs.metaserver.store.spool import Spool
 from keelfs.metaserver.store.state_copy import CopyPipe
 
 _log = get_logger(__name__)
 
 #: The first size of the map, which doubles when the file has half of it. A smaller map is a fixed limit.
 MAP_BYTES: Final = 1 << 40
-#: A copy must leave this much of the disk free, and a reader may always let the file grow by this much.
-MARGIN_BYTES: Final = 128 << 20
 
 _FIRST_KEY: Final = bytes([RESERVED_BYTE + 1])
 
@@ -77,6 +76,7 @@ class LmdbStore:
         self._map_bytes = map_bytes
         self._readers: set[DiskReader] = set()
         self._writing = False
+        self.spool: Spool | None = None  # gets what `write` writes
         self._txn = env.begin()
         self._record = self._read_record()
 
@@ -206,6 +206,8 @@ class LmdbStore:
                     writer = DenseWriter(txn, committed, changes)
                     for run in sorted_runs(changes):
                         writer.write(run)
+                        if (spool := self.spool) is not None:
+                            spool.add(run, changes)
                         rest()
                     writer.finish()
                 txn.put(record.KEY, record.pack(new))
@@ -217,11 +219,11 @@ class LmdbStore:
             data_file.extend_to_last_page(self._data, self._env)
 
     def _release_pages(self) -> None:
-        """End the readers that would let the file fill the disk: each may cost half of the space that was free."""
+        """End the readers that would let the file fill the disk."""
         self._env.reader_check()  # LMDB keeps the transactions of killed processes for ever
         for reader in list(self._readers):
             grown = _file_bytes(self._env) - reader.file_bytes
-            if grown > MARGIN_BYTES and grown > shutil.disk_usage(self._path).free:
+            if room.fills_disk(self._path, grown):
                 _log.warning("a long read of the state was ended, because the disk fills up; add space", grown_mib=grown >> 20)
                 reader.close()
 
@@ -364,11 +366,14 @@ class DiskReader:
         disk has no space for it."""
         with self._lock, translated(self._path):
             self._require_open()
-            needed, free = _used_bytes(self._txn) + MARGIN_BYTES, shutil.disk_usage(self._path).free
-            if needed > max(free, 2 * MARGIN_BYTES):  # a small state is simply tried
-                raise StoreFull(f"{self._path}: a state image needs {needed >> 20} MiB, but {free >> 20} are free; add space")
+            size, done = _used_bytes(self._txn), 0
+            room.require_for_copy(self._path, size, done)
             self._pipe = CopyPipe()
-        yield from self._pipe.pieces(self._copy_to)
+        with closing(self._pipe.pieces(self._copy_to)) as pieces, translated(self._path):
+            for piece in pieces:
+                room.require_for_copy(self._path, size, done)
+                yield piece
+                done += len(piece)
 
     def _copy_to(self, fd: int) -> None:
         with self._lock, translated(self._path):

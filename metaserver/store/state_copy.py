@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import takewhile
@@ -45,7 +45,7 @@ class CopyPipe:
         self._reading, self._writing = socket.socketpair()
         self._lock = threading.Lock()  # `shut` must not meet a descriptor that was closed and reused
 
-    def pieces(self, write: Callable[[int], None]) -> Iterator[bytes]:
+    def pieces(self, write: Callable[[int], None]) -> Generator[bytes, None, None]:
         """Run `write` in another thread; once. Raises what it raises."""
         with self._reading, self._reading.makefile("rb") as file, ThreadPoolExecutor(1, "copy") as thread:
             written = thread.submit(self._write, write)

@@ -17,9 +17,7 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 @pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30)]])
 def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, store, written = Run(seed), LmdbStore.open(tmp_path / "state"), dict[bytes, bytes]()
-    world, close = run.world, store.close
-    monkeypatch.setattr(LmdbStore, "open", lambda *_, **__: store)  # LMDB opens a file only once in a process
-    monkeypatch.setattr(store, "close", lambda: None)
+    world = run.world
     monkeypatch.setattr(tree_dump, "BATCH_NODES", 1)
     monkeypatch.setattr(paging, "_PAGE", 2)
 
@@ -33,7 +31,7 @@ def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path
     number = world.serve(e.CreateSnapshot(world.root, b"task", e.ROOT, scope=Scope.TASK)).first
     checkpoint(0)
     store.renew()
-    arguments = tmp_path, reads.volume(world.txn, world.volume).name, b"", "cluster"
+    arguments = store, reads.volume(world.txn, world.volume).name, b"", "cluster"
     _, *expected, _ = dumper.dump(*arguments)
     pieces = dumper.dump(*arguments, number)
     next(pieces)
@@ -46,4 +44,4 @@ def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path
         checkpoint(5)
         assert next(pieces)[9:] == piece[9:]  # a frame's checksum includes the header
     assert first < store.index == last
-    close()
+    store.close()

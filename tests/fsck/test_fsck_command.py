@@ -68,7 +68,16 @@ def test_a_directory_in_use_is_refused(scene: Scene) -> None:
 
 @pytest.mark.parametrize(
     "wrong",
-    [["--nonsense"], ["--yes"], ["--deep", "--metadata-only"], ["x", "--data", "/"], ["--data", "/dev"], ["keel://h:1/-"]],
+    [
+        ["--nonsense"],
+        ["--yes"],
+        ["--deep", "--metadata-only"],
+        ["x", "--data", "/"],
+        ["--data", "/dev"],
+        ["keel://h:1/-"],
+        ["--part", "1/2"],
+        ["--deep", "--part", "3/2"],
+    ],
     ids=" ".join,
 )
 def test_wrong_usage(wrong: list[str]) -> None:

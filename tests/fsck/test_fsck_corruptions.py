@@ -44,7 +44,7 @@ def fsck(node: StoppedNode, **options: bool) -> Findings:
 
 
 def held(scene: Scene, node: StoppedNode) -> dict[str, tuple[int, object]]:
-    with node.view(lambda count, size: None) as view:
+    with node.view(silent) as view:
         return contents(view.txn, scene.objects)
 
 

@@ -84,6 +84,14 @@ def test_exchanged_objects_are_found(scene: Scene, others: tuple[str, int]) -> N
     assert "holds block" in found.found[0].text
 
 
+def test_the_parts_of_a_deep_check_read_every_object_once(scene: Scene) -> None:
+    flip(path_of(scene, 0), 12_345)
+    whole, *parts = (fsck(scene, FsckOptions(deep=True, part=part)) for part in ((1, 1), (1, 2), (2, 2)))
+    assert sum(one.read_bytes for one in parts) == whole.read_bytes
+    assert all(one.read_bytes for one in parts)
+    assert [found for one in parts for found in one.found] == whole.found != []
+
+
 @pytest.mark.parametrize("forgery", ["other bytes", "a reference"])
 def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_path: Path, forgery: str) -> None:
     paths = [path_of(scene, index) for index in range(3)]
@@ -142,7 +150,7 @@ def test_other_volumes_objects_are_left_alone(scene: Scene) -> None:
 
 def cache_of(scene: Scene, cache: Path) -> Path:
     """Where a mount would cache the first volume."""
-    with contextlib.closing(StoppedNode(scene.data)) as node, node.view(lambda count, size: None) as view:
+    with contextlib.closing(StoppedNode(scene.data)) as node, node.view(silent) as view:
         volume = codec.decode_volume(1, view.txn.get(keys.volume(1)) or b"")
     return cached_blocks.directory(cache, VolumeSettings.parse(volume.settings_json), volume.id)
 
@@ -172,7 +180,7 @@ def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -
 
 def test_what_was_deleted_since_the_state_was_taken_is_no_finding(scene: Scene) -> None:
     class Busy(StoppedNode):
-        def held_now(self, slices: set[int]) -> set[int]:
+        def held_now(self, slices: set[int], progress: object) -> set[int]:
             assert slices == {scene.slice["e/x/y/deep"]}
             return set()
 

@@ -18,7 +18,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, meta_pb2
 from tests.fsck.corruptions import ALL
 from tests.fsck.scene import Scene, build
-from tests.fsck.test_fsck_corruptions import edit, fsck
+from tests.fsck.test_fsck_corruptions import edit, fsck, silent
 from tests.metaserver.stream_peer import Harness, Peer, serving
 
 ANSWER_S = 20
@@ -105,6 +105,6 @@ def test_a_damaged_volume_is_no_harm_to_the_other(scene: Scene, name: str) -> No
     with contextlib.closing(StoppedNode(scene.data)) as stopped:
         repaired = fsck(stopped, repair=True, carry_out=True, objects=False)
         assert repaired.exit_code in (FsckExitCode.OK, FsckExitCode.REPAIRED), repaired
-        with stopped.view(lambda count, size: None) as view:
+        with stopped.view(silent) as view:
             assert not list(quarantine.all_quarantines(view.txn))
             assert reads.lookup(view.txn, scene.ino["other:"], b"free").nlink == 1

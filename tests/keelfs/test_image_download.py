@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -33,12 +34,17 @@ def pieces(data: bytes, size: int | None = None) -> Iterator[ImagePiece]:
 
 
 def test_it_comes_as_it_was_sent(tmp_path: Path, data: bytes) -> None:
-    told: list[tuple[int, int]] = []
-    saved = download(pieces(data), tmp_path / "f", advance=lambda count, size: told.append((count, size)))
+    told: dict[str, list[tuple[int, int]]] = {}
+    sent = [ImagePiece(size=900), ImagePiece(size=900, saved=500), *pieces(data)]
+    saved = download(
+        sent, tmp_path / "f", progress=lambda title: nullcontext(lambda *step: told.setdefault(title, []).append(step))
+    )
+    saving, downloading, checking = told.values()
+    assert (saving, checking) == ([(0, 900), (500, 900)], [(1000, len(data)), (3, len(data))])
     assert (tmp_path / "f").read_bytes() == data
     assert saved == Saved(7, len(data), data[-32:].hex()) == inspect(tmp_path / "f")
-    assert sum(count for count, _ in told) == len(data)
-    assert {size for _, size in told} == {len(data)}
+    assert sum(count for count, _ in downloading) == len(data)
+    assert {size for _, size in downloading} == {len(data)}
     assert (tmp_path / "f").stat().st_mode & 0o777 == 0o600
 
 

@@ -16,12 +16,14 @@ import pytest
 from stream_peer import ino_of, serving
 from test_applier_images import Node, layered, other, pairs_of  # noqa: F401  # fixtures
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, reads
 from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
-from keelfs.metaserver.store import lmdb_store, marks, state_copy, state_stream
+from keelfs.metaserver import child_process
+from keelfs.metaserver.store import lmdb_store, marks, room, state_copy, state_stream
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import admin_pb2
 
 # ruff: noqa: F811
 
@@ -34,8 +36,8 @@ async def fill(node: Node, state_format: int = formats.COPIES) -> None:
 
 
 def set_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
-    monkeypatch.setattr(lmdb_store, "MARGIN_BYTES", 1 << 20)
-    monkeypatch.setattr(lmdb_store, "shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=free_bytes)))
+    monkeypatch.setattr(room, "MARGIN_BYTES", 1 << 20)
+    monkeypatch.setattr(room, "shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=free_bytes)))
 
 
 async def rewrite(node: Node, times: int) -> None:
@@ -108,6 +110,34 @@ async def test_no_copy_begins_that_would_fill_the_disk(layered: Node, monkeypatc
     assert refused.value.errno == errno.ENOSPC
 
 
+async def test_of_two_copies_that_do_not_both_fit_the_later_one_ends(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(layered)
+    first, second = [(await layered.applier.capture()).chunks() for _ in range(2)]
+    free = layered.store.stat().used_bytes + (13 << 18)  # the margin, and a little more than two pieces
+    for chunks in (first, first, first, second, second):
+        set_free(monkeypatch, free)
+        free -= len(next(chunks))
+    set_free(monkeypatch, free - (1 << 19))
+    with pytest.raises(OSError, match="a state image needs"):
+        next(second)
+    assert state_copy.SEPARATOR in list(first)
+
+
+async def test_a_process_that_reads_ends_before_the_file_fills_the_disk(layered: Node, tmp_path: Path) -> None:
+    await fill(layered)
+    code = """if True:
+        import pathlib, sys, types
+        from keelfs.metaserver.replica import state_reader
+        from keelfs.metaserver.store import room
+        room.MARGIN_BYTES, room.shutil.disk_usage = 1 << 20, lambda path: types.SimpleNamespace(free=0)
+        state_reader.main(pathlib.Path(sys.argv[1]), lambda store: iter([bytes(8 << 20)]))"""
+    async with child_process.running([sys.executable, "-c", code, str(tmp_path / "state")], piped=True) as child:
+        assert await child.read(1)
+        await rewrite(layered, 1)
+        assert await asyncio.wait_for(child.wait(), 60) == 1
+        assert "disk fills up" in await child.complaint()
+
+
 async def test_a_copy_that_hangs_ends_before_the_file_fills_the_disk(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(layered)
     set_free(monkeypatch, 8 << 20)
@@ -154,13 +184,13 @@ async def test_ranges_cover_every_key_once(layered: Node, monkeypatch: pytest.Mo
 async def test_the_log_restores_a_checkpoint_that_the_disk_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, names = tmp_path / "state" / "data.mdb", [b"%0250d" % number for number in range(100)]
     monkeypatch.setattr(Checkpointer, "_arm", lambda _: SimpleNamespace(cancel=lambda: None))  # only the stop writes one
-    async with serving(tmp_path) as harness:
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
-        await harness.server._checkpointer.checkpoint_now()
+        await stub.Checkpoint(admin_pb2.CheckpointRequest())
         size = data.stat().st_size
         created = [ino_of(await peer.create(name)) for name in names]
     assert data.stat().st_size > size
     os.truncate(data, size)
     async with serving(tmp_path, volume=False) as harness:
-        peer = await harness.peer()
-        assert [ino_of(await peer.lookup(name)) for name in names] == created
+        store = harness.server.store
+        assert [reads.lookup(store, reads.volume_by_name(store, "vol").root, name).ino for name in names] == created

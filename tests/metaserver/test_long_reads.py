@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
+import threading
+
 import grpc
 import pytest
 from stream_peer import ino_of, serving
 
+from keelfs.admin.stores.garbage import needed
+from keelfs.core import entry as e
+from keelfs.core import paging
 from keelfs.core.snapshots import catalog
-from keelfs.metaserver.admin import dumps
+from keelfs.metaserver.admin import cluster_admin, dumps
+from keelfs.metaserver.replica import applier, slices_in_use
+from keelfs.metaserver.store import spool
+from keelfs.metaserver.store.checkpointer import Checkpointer
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.objects.garbage import Kind
 from keelfs.protos import admin_pb2
+from tests.core.core_world import World
 from tests.waiting import until
 
 
@@ -31,3 +44,62 @@ async def test_a_search_for_used_objects_ends_when_it_makes_no_progress(tmp_path
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="made no progress"):
             _ = [piece async for piece in stub.SlicesInUse(admin_pb2.SlicesInUseRequest())]
+
+
+@pytest.mark.parametrize("is_moved", [True, False])
+def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypatch: pytest.MonkeyPatch, is_moved: bool) -> None:
+    """While the search is at the second file, the fourth is emptied. Its slice goes to the first, or to the delete queue."""
+    for module, name in ((slices_in_use, "_RENEW_KEYS"), (slices_in_use, "PIECE_ITEMS"), (paging, "_PAGE")):
+        monkeypatch.setattr(module, name, 1)
+    world, store = World(), LmdbStore.open(tmp_path / "state")
+    files = [world.do(e.Create(world.root, b"%d" % number, 0o644, 0, True, e.ROOT)).inode.ino for number in range(4)]
+    first = world.do(e.LeaseIds(e.LEASE_SLICES, 3, ())).first
+    for number, ino in enumerate(files[1:], first):
+        world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 9, 0, 9),), 0, False))
+    world.do(e.LeaseIds(e.LEASE_SLICES, 3, (first,)))
+    store.write(before := dict(world.txn.data), world.index, store.digest)
+    store.renew()
+    store.spool = spool.Spool(tmp_path / "spool", slices_in_use.OWNERS)
+    pieces = slices_in_use.pieces(store, store.index, owners=slices_in_use.moving_on(store, store.spool.path))
+    begun = next(pieces)
+    if is_moved:
+        world.do(e.CopyRange(files[3], 0, files[0], 0, 9))
+    world.do(e.SetAttr(files[3], e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, e.ROOT))
+    changes = dict.fromkeys(before.keys() - world.txn.data.keys()) | dict(world.txn.data.items() - before.items())
+    store.write(changes, world.index, store.digest)
+    found = needed([begun, *pieces])
+    assert store.index == world.index
+    assert [found.kind(first + at) for at in range(3)] == [Kind.LIVE, Kind.LIVE, Kind.LIVE if is_moved else Kind.QUEUED]
+    store.close()
+
+
+async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_full(path, cost_bytes):
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(Checkpointer, "_arm", lambda _: asyncio.Future())  # no timer: the search causes the checkpoint
+    monkeypatch.setattr(spool, "fills_disk", is_full)
+    monkeypatch.setattr(slices_in_use, "OWNERS", (b"",))  # so that every checkpoint writes to it
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        with pytest.raises(grpc.aio.AioRpcError, match=r"cannot write .*spool: full"):
+            _ = [piece async for piece in stub.SlicesInUse(admin_pb2.SlicesInUseRequest())]
+        assert harness.server.store.is_clean
+        assert not (tmp_path / "state" / "spool").exists()
+
+
+async def test_a_node_shows_how_much_of_an_image_it_has_saved(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shown = threading.Event()
+
+    def chunks(capture):
+        yield bytes(1 << 20)
+        shown.wait(60)
+
+    monkeypatch.setattr(applier.StateCapture, "chunks", chunks)
+    monkeypatch.setattr(cluster_admin, "PROGRESS_S", 0.01)
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        saved = sent = 0
+        async for piece in stub.SaveImage(admin_pb2.SaveImageRequest(progress=True)):
+            saved, sent = saved + piece.saved, sent + len(piece.data)
+            if saved >= 1 << 20:
+                shown.set()
+        assert 1 << 20 <= saved <= sent == piece.size

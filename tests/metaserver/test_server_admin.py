@@ -181,7 +181,7 @@ async def test_the_slices_that_are_needed(tmp_path):
         pieces = [piece async for piece in stub.SlicesInUse(admin_pb2.SlicesInUseRequest())]
         assert [piece.end for piece in pieces] == [False] * (len(pieces) - 1) + [True]
         (piece,) = pieces
-        assert (piece.used, piece.doomed, piece.leased) == ([first + 1], [first], [first, first + 9])
+        assert ({*piece.used}, piece.doomed, piece.leased) == ({first + 1}, [first], [first, first + 9])
         assert piece.next_slice == first + 10
 
 

@@ -91,18 +91,24 @@ class _Reading(NamedTuple):
 def read(
     why_bad: Callable[[str, bytes], str],
     table: SliceTable,
+    part: tuple[int, int],
     digests_of: Callable[[int], bytes],
     known: set[str],
     findings: Findings,
     advance: Callable[[int, int], None],
 ) -> Iterator[Fault]:
     """Read every object except the `known` bad ones, several at a time, and verify its checksums and its digest. `why_bad`: as
-    the function below, for the volume's stores. `digests_of`: those of a slice, or none. Raises ObjectStoreError."""
-    total = sum(table.size)
+    the function below, for the volume's stores. `digests_of`: those of a slice, or none. `part`: K and N, for the Kth of N
+    parts. A slice is in the same part in every run. Raises ObjectStoreError."""
+
+    def rows() -> Iterator[int]:
+        return (row for row, number in enumerate(table.number) if number % part[1] == part[0] - 1)
+
+    total = sum(table.size[row] for row in rows())
     with ThreadPoolExecutor(THREADS, "fsck") as pool:
         waiting: deque[_Reading] = deque()
         try:
-            for row in range(len(table)):
+            for row in rows():
                 digests = digests_of(table.number[row])
                 for index, (key, size) in enumerate(table.objects(row)):
                     if key in known:

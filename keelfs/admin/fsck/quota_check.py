@@ -5,14 +5,13 @@ Works on its own copy of the state, like `keelfs fsck`, so the server is not aff
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
 from keelfs.admin.fsck.source import LiveCluster
 from keelfs.admin.fsck.temporary_files import TemporaryFiles
 from keelfs.admin_client import AdminClient, admin
-from keelfs.base.forked import Processes
+from keelfs.base.forked import Processes, Progress, silent
 from keelfs.core import keys
 from keelfs.core.invariants import State, accounts, volumes
 
@@ -33,10 +32,9 @@ class Recount:
         return {"index": self.index, "accounts": self.accounts, "wrong": list(self.wrong)}
 
 
-def recount(client: AdminClient, advance: Callable[[int, int], None] = lambda count, size: None) -> Recount:
-    """Recount all accounts of a cluster. `advance` is called with the received and the total number of bytes. Raises
-    ClientError."""
-    with LiveCluster(client, admin).view(advance) as view:
+def recount(client: AdminClient, progress: Progress = silent) -> Recount:
+    """Recount all accounts of a cluster. `progress` counts bytes. Raises ClientError."""
+    with LiveCluster(client, admin).view(progress) as view:
         state = State(view.txn, TemporaryFiles(Processes()))
         found = [*accounts.check(state), *(one for one in volumes.check(state) if one.number == _LEDGERS)]
         count = sum(state.count[prefix] for prefix in (keys.TREE, keys.OWNER, keys.LEDGER))

@@ -55,13 +55,14 @@ class FsckOptions:
     carry_out: bool = False  # and make them
     keys: KeySource | None = None  # for `deep`
     processes: Processes = field(default_factory=Processes)
+    part: tuple[int, int] = (1, 1)  # K and N: `deep` reads the Kth of N parts of the objects
 
 
 def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
     """Check, and repair if the options say so. Raises ClientError."""
     findings = Findings()
     for attempt in range(TRIES):
-        with progress("reading the metadata") as advance, source.view(advance) as view:
+        with source.view(progress) as view:
             state = State(view.txn, TemporaryFiles(options.processes))
             found = _look(view, state, options, findings, first=not attempt)
             if not (options.carry_out and found.changes):
@@ -124,6 +125,8 @@ def _check_objects(source: Source, state: State, options: FsckOptions, findings:
     if not source.is_current:
         findings.remarks.append("the objects were not checked: this node may lack later changes of its cluster")
         return
+    if options.part != (1, 1):
+        findings.remarks.append("only part {} of {} of the objects is read".format(*options.part))
     slices = slices_in_objects(state)
     for volume in volumes:
         try:
@@ -159,7 +162,7 @@ def _check_volume(
             known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
             with progress(f"reading the objects of {volume.name}") as advance:
                 why_bad = partial(other.why_bad, store, verify)
-                take(objects.read(why_bad, table, partial(_digests, state), known, findings, advance))
+                take(objects.read(why_bad, table, options.part, partial(_digests, state), known, findings, advance))
         if len(faults) == FAULTS_MAX:
             findings.trouble.append(f"the check of volume {volume.name!r} ended after {FAULTS_MAX} missing or damaged objects")
         if other.found:
@@ -168,7 +171,7 @@ def _check_volume(
             text = f"{second}, which has objects that {first} lacks, cannot be read: {other.trouble}"
             findings.trouble.append(text)
         if faults:
-            held = source.held_now({table.number[fault.row] for fault in faults})
+            held = source.held_now({table.number[fault.row] for fault in faults}, progress)
             faults = [fault for fault in faults if table.number[fault.row] in held]
         directory = cached_blocks.directory(options.cache, settings, volume.id) if options.cache is not None else None
         files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}

@@ -42,10 +42,9 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from keelfs.admin_client import AdminClient
+    from keelfs.base.forked import Progress
     from keelfs.core.txn import ReadTxn
     from keelfs.protos import admin_pb2
-
-    Advance = Callable[[int, int], None]
 
 
 _COMPARE_S: Final = 600.0  # for each range of keys
@@ -69,10 +68,10 @@ class Source(Protocol):
     #: The state holds everything acknowledged, so the store can be compared with it.
     is_current: bool
 
-    def view(self, advance: Advance) -> AbstractContextManager[View]:
-        """The current state. `advance` is called with the received and the total number of bytes. Raises ClientError."""
+    def view(self, progress: Progress) -> AbstractContextManager[View]:
+        """The current state. `progress` counts bytes. Raises ClientError."""
 
-    def held_now(self, slices: set[int]) -> set[int]:
+    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         """The `slices` that some file still refers to."""
 
     def carry_out(self, op: Repair) -> None:
@@ -91,11 +90,12 @@ class LiveCluster:
         self._compared = False
 
     @contextlib.contextmanager
-    def view(self, advance: Advance) -> Iterator[View]:
+    def view(self, progress: Progress) -> Iterator[View]:
         with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made:
             file = Path(made) / "image"
-            download(self._client.save_image(), file, advance=advance)
-            index = install_image(file, Path(made))
+            size = download(self._client.save_image(), file, progress=progress).size
+            with progress("unpacking the metadata") as advance:
+                index = install_image(file, Path(made), lambda count: advance(count, size))
             file.unlink()
             store = LmdbStore.open(Path(made) / STATE_NAME, create=False, readahead=True)
             try:
@@ -103,9 +103,9 @@ class LiveCluster:
             finally:
                 store.close()
 
-    def held_now(self, slices: set[int]) -> set[int]:
+    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         """Reads only the extents, from a new state image of the leader, which is at least as new as any other node."""
-        with self._leader() as client, LiveCluster(client, self._connect).view(lambda count, size: None) as view:
+        with self._leader() as client, LiveCluster(client, self._connect).view(progress) as view:
             pairs = (pair for prefix in (keys.CHUNK, keys.VERSION) for pair in view.txn.scan(prefix))
             chunks = filter(None, (history.chunk_of(*pair) for pair in pairs))
             return {one.slice for chunk in chunks for one in extents.slices(chunk) if one.slice in slices}
@@ -179,10 +179,10 @@ class StoppedNode:
             raise
 
     @contextlib.contextmanager
-    def view(self, advance: Advance) -> Iterator[View]:
+    def view(self, progress: Progress) -> Iterator[View]:
         yield View(self._store, self._store.index_applied)
 
-    def held_now(self, slices: set[int]) -> set[int]:
+    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         return slices
 
     def carry_out(self, op: Repair) -> None:

@@ -32,6 +32,7 @@ from keelfs.base.console import command, say
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.forked import Progress, silent
 from keelfs.core import keys, machine
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import mirror
@@ -40,7 +41,6 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.image.file import ImageHeader
 
 #: Called with the received and the total number of bytes.
-Advance = Callable[[int, int], None]
 #: Opens a client for a cluster, by its administration addresses, separated by commas.
 Connect = Callable[[str], AbstractContextManager[AdminClient]]
 
@@ -66,7 +66,7 @@ def create(
     data: Path,
     made: NodeSettings,
     connect: Connect,
-    advance: Advance = lambda count, size: None,
+    progress: Progress = silent,
     own: OwnStore | None = None,
     chosen: Collection[str] = (),
 ) -> int:
@@ -118,7 +118,7 @@ def create(
 
     file = data.with_name(f".{data.name}.image")
     try:
-        download(source.save_image(), file, replace=True, advance=advance)
+        download(source.save_image(), file, replace=True, progress=progress)
         return node_directory.restore(file, data, made, prepare=become_mirror).index
     finally:
         file.unlink(missing_ok=True)
@@ -145,7 +145,7 @@ def renew(
     data: Path,
     made: NodeSettings,
     connect: Connect,
-    advance: Advance = lambda count, size: None,
+    progress: Progress = silent,
     own: OwnStore | None = None,
     chosen: Collection[str] = (),
 ) -> Renewed:
@@ -167,7 +167,7 @@ def renew(
         own = OwnStore(was.store.url, was.store.only, adopt=True)
     if not chosen and was is not None:
         chosen = [volume.name for volume in source.volumes() if volume.id in was.volumes]
-    index = create(source, fresh, made, connect, advance, own, chosen)
+    index = create(source, fresh, made, connect, progress, own, chosen)
     stop(data)
     aside = _free_name(data)
     os.rename(data, aside)

@@ -9,11 +9,13 @@ import os
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 
 from keelfs.admin.node.node_directory import open_image
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
+from keelfs.base.forked import Progress, silent
 from keelfs.protos import admin_pb2
 from keelfs.raft.image.file import FILE_MAX, ImageDamaged
 
@@ -30,9 +32,9 @@ def download(
     target: Path,
     *,
     replace: bool = False,
-    advance: Callable[[int, int], None] = lambda count, size: None,
+    progress: Progress = silent,
 ) -> Saved:
-    """Write the pieces to `target`. `advance` is called with the received and the total number of bytes. Raises ClientError."""
+    """Write the pieces to `target`. `progress` counts bytes. Raises ClientError."""
     if os.path.lexists(target) and not replace:
         raise ClientError(f"{target} exists; give --force to replace it, or another name")
     draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")
@@ -43,17 +45,20 @@ def download(
     try:
         with os.fdopen(fd, "wb") as file:
             got = size = 0
-            for piece in pieces:
-                got, size = got + len(piece.data), piece.size
-                if not got <= size <= FILE_MAX:
-                    raise ClientError(f"the node sent {got} bytes of a state image of {size} bytes; try another node")
-                file.write(piece.data)
-                advance(len(piece.data), size)
+            for has_data, group in groupby(pieces, lambda piece: bool(piece.data)):
+                with progress("downloading the metadata" if has_data else "the node saves the metadata") as advance:
+                    for piece in group:
+                        got, size = got + len(piece.data), piece.size
+                        if not got <= size <= FILE_MAX:
+                            raise ClientError(f"the node sent {got} bytes of a state image of {size} bytes; try another node")
+                        file.write(piece.data)
+                        advance(len(piece.data) or piece.saved, size)
             file.flush()
             os.fsync(file.fileno())
         if got != size or not size:
             raise ClientError(f"the state image ended after {got} of {size} bytes; try again")
-        saved = inspect(draft)
+        with progress("checking the download") as advance:
+            saved = inspect(draft, lambda count: advance(count, size))
         os.replace(draft, target)
         sync_directory(target.parent)
         return saved

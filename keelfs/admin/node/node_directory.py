@@ -204,11 +204,11 @@ def restore(
         return header
 
 
-def install_image(file: Path, directory: Path) -> int:
+def install_image(file: Path, directory: Path, advance: Callable[[int], None]) -> int:
     """Write the state of a state image to a store in `directory`, which does not become a node, and return its index. Raises
     ClientError."""
     with explained(directory), open_image(file) as reader:
-        asyncio.run(_install(directory, reader, lambda size: None, lambda store, header: None))
+        asyncio.run(_install(directory, reader, advance, lambda store, header: None))
         return reader.header.index
 
 

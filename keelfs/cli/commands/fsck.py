@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -79,6 +80,7 @@ def fsck(
         Path | None, typer.Option("--data", help="Check the data directory of a stopped node instead of TARGET.")
     ] = None,
     deep: Annotated[bool, typer.Option("--deep", help="Read every object; verify its checksums and its digest.")] = False,
+    part: Annotated[str, typer.Option(metavar="K/N", help="With --deep: read only the Kth of N parts of the objects.")] = "",
     metadata_only: Annotated[bool, typer.Option("--metadata-only", help="Do not check the object store.")] = False,
     cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
@@ -96,7 +98,7 @@ def fsck(
         grpc_engine.ignore_forks()
         keys = settings().key_source()
         volume, workers = "" if data else volume_of(target), Processes(processes, count_progress)
-        options = FsckOptions(volume, not metadata_only, deep, cache, repair, repair and yes, keys, workers)
+        options = FsckOptions(volume, not metadata_only, deep, cache, repair, repair and yes, keys, workers, _part(part, deep))
         with _source(target, data, admin_at) as source:
             found = run(source, options, byte_progress, say)
         if as_json:
@@ -118,6 +120,15 @@ def _require_sense(target: str, data: Path | None, deep: bool, metadata_only: bo
         why = f"{data} is not the data directory of a node"
     if why:
         raise ClientError(why, exit_code=ExitCode.USAGE)
+
+
+def _part(text: str, deep: bool) -> tuple[int, int]:
+    if not text:
+        return 1, 1
+    found = re.fullmatch(r"([0-9]{1,6})/([0-9]{1,6})", text)
+    if not deep or found is None or not 1 <= int(found[1]) <= int(found[2]):
+        raise ClientError("--part needs --deep, and a value such as 3/20, from 1/N to N/N", exit_code=ExitCode.USAGE)
+    return int(found[1]), int(found[2])
 
 
 def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None:

@@ -99,9 +99,9 @@ def create(
         raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
     made = _settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
     from_there = source_admin or ("" if source else _source_of(data))
-    with asked_as(made, source, from_there) as client, byte_progress("copying") as advance:
+    with asked_as(made, source, from_there) as client:
         own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None
-        how = (client, data, made, partial(asked_as, made, ""), advance, own, volume or ())
+        how = (client, data, made, partial(asked_as, made, ""), byte_progress, own, volume or ())
         done = mirroring.renew(*how) if replace else mirroring.create(*how)
     if isinstance(done, mirroring.Renewed):
         _say_renewed(data, made, done)
@@ -410,6 +410,6 @@ def demote(
         file = Path(report) if report else data.with_name(f"{data.absolute().name}.lost-{standing.replaced_at}.jsonl")
         _tell_lost(client, file)
     say(f"they are listed in {file}")
-    with asked_as(made, "", owner) as client, byte_progress("copying") as advance:
-        renewed = mirroring.renew(client, data, made, partial(asked_as, made, ""), advance)
+    with asked_as(made, "", owner) as client:
+        renewed = mirroring.renew(client, data, made, partial(asked_as, made, ""), byte_progress)
     _say_renewed(data, made, renewed)

@@ -275,8 +275,8 @@ def check_quotas(
     """Recount all usage while the volume is in use, and compare. Exit code 3: an account is wrong."""
     from keelfs.admin.fsck.quota_check import recount
 
-    with asked(target, admin_at) as client, byte_progress("reading the metadata") as advance:
-        found = recount(client, advance)
+    with asked(target, admin_at) as client:
+        found = recount(client, byte_progress)
     if as_json:
         emit_json(found.describe())
     else:

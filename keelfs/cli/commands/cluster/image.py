@@ -27,8 +27,8 @@ def save(
     """Save the metadata of all volumes to a file. The cluster may be in use."""
     from keelfs.admin.node.image_download import download
 
-    with asked(server, admin_at) as client, byte_progress("saving") as advance:
-        saved = download(client.save_image(), file, replace=force, advance=advance)
+    with asked(server, admin_at) as client:
+        saved = download(client.save_image(), file, replace=force, progress=byte_progress)
     if as_json:
         emit_json({"file": str(file), "index": saved.index, "size": saved.size, "checksum": saved.checksum})
     else:

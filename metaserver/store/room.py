@@ -1,0 +1,28 @@
+"""How much of the node's disk long reads and copies of the state may take."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+from keelfs.metaserver.store.errors import StoreFull
+
+#: A copy must leave this much of the disk free, and a reader may always cost this much.
+MARGIN_BYTES: Final = 128 << 20
+
+
+def fills_disk(path: Path, cost_bytes: int) -> bool:
+    """Whether a reader costs too much space: each may have half of what was free. Raises OSError."""
+    return cost_bytes > MARGIN_BYTES and cost_bytes > shutil.disk_usage(path).free
+
+
+def require_for_copy(path: Path, size: int, done: int) -> None:
+    """Raise StoreFull unless the rest of a copy fits; a small one is simply tried. Call it for each piece: of two copies that
+    do not both fit, the one with the larger rest then ends. Raises OSError."""
+    needed, free = size - done + MARGIN_BYTES, shutil.disk_usage(path).free
+    if size > MARGIN_BYTES and needed > free:
+        raise StoreFull(
+            f"{path}: a state image needs {(needed >> 20) + 1} MiB, but {free >> 20} are free; add space, or wait until this "
+            "node has sent its other image"
+        )
