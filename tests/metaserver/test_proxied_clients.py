@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import pytest_asyncio
@@ -21,10 +22,13 @@ from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_strea
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl, parse_address
-from keelfs.metaserver.proxy import proxied_session
+from keelfs.metaserver.proxy import proxied_session, proxied_sessions
 from keelfs.metaserver.proxy.proxied_session import ProxiedSession
 from keelfs.metaserver.serving import leader_activity
-from keelfs.protocol.client_stream import ClientStream
+from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.sessions import AttachRefused
+from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.report_pb2 import MountReport
@@ -41,6 +45,15 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
         index = made.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001
         await until(lambda: all(node.server._applier.index_applied >= index for node in nodes), "the volume")  # noqa: SLF001
         yield made
+
+
+@pytest.fixture(autouse=True)
+def patient() -> Iterator[None]:
+    """A busy machine must not change which node serves a client."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(proxied_sessions, "_LINK_S", DEADLINE_S)
+        patch.setattr(placement, "_FAR_S", math.inf)
+        yield
 
 
 @contextlib.asynccontextmanager
@@ -124,6 +137,16 @@ async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site)
         assert (meta.session_id, stream.lease_ends_s - session.heard_s) == (session.id, pytest.approx(1.0))
 
 
+@pytest.mark.parametrize("reason", ["no-volume", "denied"])
+async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reason: str) -> None:
+    """It may not have applied a new volume or grant yet."""
+    proxy, attach = site.followers[0], Attachments.attach
+    refuse = Mock(side_effect=AttachRefused(Ending(pb.End.NOT_FOUND, reason, "")))
+    monkeypatch.setattr(Attachments, "attach", lambda self, *rest: attach(self, *rest) if self.barrier else refuse())
+    async with client(site, proxy, proxy.listen) as meta:
+        assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
+
+
 async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monkeypatch) -> None:
     """It has cached nothing, so its lease does not lapse."""
     proxy = site.followers[0]
@@ -170,10 +193,12 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
     async with client(site, proxy, proxy.listen) as meta:
         await look(meta)
         session, successor = meta.session_id, proxy if leads_next else other
-        monkeypatch.setattr(ClientStream, "connect", None)
+        # A client whose request waits for a second asks the other nodes, and that must not end it.
+        monkeypatch.setattr(ClientStream, "connect", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
         async with site.leader.harness.admin_stub() as stub:
             await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
-        await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
+        async with asyncio.timeout(DEADLINE_S):
+            await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # no change waits out the lease of the stream at the proxy
             assert session not in streams_at(proxy)._former  # noqa: SLF001

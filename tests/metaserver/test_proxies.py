@@ -9,6 +9,7 @@ import os
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -350,7 +351,7 @@ async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(t
         raw.writer.transport.abort()
 
 
-async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_path) -> None:
+async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_path, monkeypatch) -> None:
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
@@ -362,9 +363,9 @@ async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_pat
         file = ino_of(await before.lookup(b"f"))
         ino_of(await live.lookup(b"d"))
 
-        for node in nodes:
-            if node is not proxy:
-                await node.stop()
+        leader = site.leader
+        monkeypatch.setattr(leader.server, "_hand_over", AsyncMock())  # a successor would have the mounts attach again
+        await site.followers[1].stop(), await leader.stop()
         waiting = asyncio.create_task(live.lookup(b"d"))
         resumed = {"session": before.attached.session, "secret": before.attached.secret}
         for attach in (None, {}, resumed):
