@@ -303,7 +303,7 @@ class _Channel:
             return
         self._attached = _, stream = begun
         self._outlet = Outlet(self._link, self._number, stream.lane)
-        stream.wake, stream.lane.on_shed, stream.proxy = self._wake, self._outlet.clear, opening.node
+        stream.wake, stream.lane.on_shed, stream.proxy = self._wake, partial(self._on_shed, stream), opening.node
         if self._is_open:
             self._flush()
         else:
@@ -331,6 +331,12 @@ class _Channel:
         await self._streams.wait_for_capacity(stream)
         self._is_waiting = False
         self._take_held()
+
+    def _on_shed(self, stream: Stream) -> None:
+        """The stream's last frame may be among those that wait, and the proxy must get it. It ignores a second one."""
+        assert stream.ending is not None
+        self._outlet.clear()
+        self._link.send(id=self._number, frame=stream.ending.frame())
 
     def _wake(self) -> None:
         if not self._flush_due:

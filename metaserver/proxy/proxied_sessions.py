@@ -23,6 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.retry import RetryPolicy
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import components
 from keelfs.core.errors import CorruptState
@@ -46,9 +47,7 @@ from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessi
 from keelfs.protos import link_pb2, meta_pb2
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 from keelfs.protos.meta_pb2 import End
-from keelfs.raft.answers import settle
 from keelfs.raft.api import ClusterControl
-from keelfs.raft.consensus.notices import Notices
 from keelfs.raft.errors import Stopped
 from keelfs.raft.membership import Member
 
@@ -64,6 +63,8 @@ _GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for wh
 _RETURN_PART: Final = 1 / 3
 _RETURNS_PER_S_MIN: Final = 20
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
+_RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
+_FAILURES_LOGGED: Final = 10  # fewer are normal during an election
 _NO_LEADER: Final = Ending(End.UNAVAILABLE, "no-quorum", "this node reaches no leader; try again, here or at another node")
 
 
@@ -92,8 +93,8 @@ class ProxiedSessions:
         self._returning: dict[int, ProxiedSession] = {}  # those that are cut off, and wait for their turn to attach again
         self._term = 0  # of the last link
         self._linked_s = resources.clock()  # when it was last in use
-        self._is_behind = False  # a leader answers, but the state here has not reached its state
-        self._notices = Notices(resources.clock)
+        #: The state here lacks what a leader has. True from link to link, until one is in use or no leader can be reached.
+        self._is_behind = False
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
         self._proxy = Proxy(
@@ -128,9 +129,9 @@ class ProxiedSessions:
 
     async def _linked(self) -> Uplink | None:
         if self._link.get() is None and self._leader() is not None:
-            linked: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._link.wait(partial(settle, linked, None))
-            await asyncio.wait([linked], timeout=_LINK_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LINK_S):
+                    await self._link.replaced.wait()
         return self._link.get()
 
     def _without_leader(self, attach: meta_pb2.Attach, permit: Permit) -> ProxiedSession | None:
@@ -170,10 +171,20 @@ class ProxiedSessions:
     # --- the link ---
 
     async def run(self) -> None:
+        clock = self._resources.clock
+        tried, failures, retry_s = None, 0, 0.0
         try:
             while True:
-                if (leader := self._leader()) is None or not await self._follow(leader):
+                if (leader := self._leader()) != tried:
+                    tried, failures, retry_s = leader, 0, 0.0
+                if leader is None:
                     self._is_behind = False
+                elif clock() >= retry_s:
+                    why = await self._follow(leader)
+                    failures = failures + 1 if why else 0
+                    retry_s = clock() + _RELINK.delay_s(failures)
+                    if failures == _FAILURES_LOGGED:
+                        _log.warning("this node gets no link to the leader's client port", address=leader.client, why=why)
                 if self._is_outdated:
                     for stream in [one.stream for one in (*self._sessions.values(), *self._local) if one.stream is not None]:
                         stream.end(_NO_LEADER)
@@ -182,21 +193,21 @@ class ProxiedSessions:
         finally:
             self._confirmations.close(Stopped("this node has stopped serving mounts"))
 
-    async def _follow(self, leader: Member) -> bool:
-        """Keep a link to this node for as long as it leads. Returns False if it cannot be reached."""
+    async def _follow(self, leader: Member) -> str:
+        """Keep a link to this node for as long as it leads. Returns why there was none; empty if there was one."""
         try:
             async with asyncio.timeout(TRUSTED_S):
                 link = await Link.connect(leader.client, self._tls(), self._resources.on_fatal)
         except OSError as error:  # TimeoutError and ssl.SSLError are
-            if self._notices.due("link", leader.name):
-                why = str(error) or "no answer"
-                _log.warning("the leader's client port cannot be reached, so this node serves only snapshots", why=why)
-            return False
+            self._is_behind = False
+            return str(error) or "no answer"
         try:
-            await self._keep(Uplink(self._resources, link, self._on_awaited), leader)
+            await self._keep(uplink := Uplink(self._resources, link, self._on_awaited), leader)
         finally:
             link.close()
-        return True
+        if uplink.term:
+            return ""
+        return "this node is behind the log" if self._is_behind else "the leader refuses it; check this node's certificate"
 
     async def _keep(self, uplink: Uplink, leader: Member) -> None:
         """Renew the link until it ends, and take the module's four steps. The link is put to use after two confirmations:
@@ -217,15 +228,16 @@ class ProxiedSessions:
         while uplink.is_trusted() and self._leader() in (leader, None):
             uplink.renew_if_due()
             if is_linked := self._link.get() is uplink:
-                self._linked_s = clock()
-            self._is_behind = not is_linked and (self._is_behind or uplink.is_behind)
+                self._linked_s, self._is_behind = clock(), False
+            elif uplink.is_behind:
+                self._is_behind = True
             if not is_linked or self._returning:
                 covered_until_s = clock() + LEASE_S
             elif volumes and clock() >= covered_until_s:
                 volumes.clear()
                 uplink.link.send(watch_volumes=link_pb2.Numbers())
             if is_linked and (count := int((clock() - returned_s) * per_s)):
-                returned_s = clock()
+                returned_s += count / per_s
                 await self._return(count)
             await asyncio.sleep(_LOOK_S)
 

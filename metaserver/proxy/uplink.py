@@ -6,6 +6,7 @@ it has been sent the invalidations of all earlier changes. The link is trusted f
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections import deque
 from collections.abc import Callable
@@ -158,12 +159,15 @@ class CurrentLink:
     def __init__(self) -> None:
         self._uplink: Uplink | None = None
         self._waiting: dict[Stream | None, list[Callable[[], None]]] = {}
+        self.replaced: Final = asyncio.Event()  # never stays set
 
     def get(self) -> Uplink | None:
         return self._uplink if self._uplink is not None and self._uplink.is_trusted() else None
 
     def set(self, uplink: Uplink) -> None:
         self._uplink, waiting, self._waiting = uplink, self._waiting, {}
+        self.replaced.set()
+        self.replaced.clear()
         for then in itertools.chain.from_iterable(waiting.values()):
             then()
 

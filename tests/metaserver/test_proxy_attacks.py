@@ -8,19 +8,22 @@ import asyncio
 import contextlib
 import errno
 import fcntl
+import itertools
 import json
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from stream_peer import ino_of
 from test_proxies import Mount, Site, leader_answers, nodes, site  # noqa: F401
 from test_server_real_cluster import Node, grown
 
-from keelfs.metaserver.proxy import link, proxied_session, proxied_sessions, uplink
+from keelfs.metaserver.proxy import downlink, link, proxied_session, proxied_sessions, uplink
 from keelfs.metaserver.serving import queries
 from keelfs.metaserver.session import budgets, lease_period, open_files
+from keelfs.metaserver.session.endings import EXPIRED
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
@@ -399,3 +402,57 @@ async def test_an_attach_waits_for_its_turn_on_a_congested_link(cluster: Site) -
     finally:
         near.link.resume_writing()
     await attaching
+
+
+async def test_a_proxy_learns_of_the_end_of_a_stream_that_is_shed_on_a_congested_link(cluster: Site) -> None:
+    mount, leader = await cluster.mount(cluster.followers[0]), cluster.leader.server.leader_state
+    session, links = leader.sessions.get(mount.attached.session), tuple(leader.downlinks.links)
+    stream = session.stream
+    for one in links:
+        one.pause_writing()
+    stream.end(EXPIRED)
+    await until(lambda: session.stream is None, "the last frame waits")
+    stream.lane.shed()
+    for one in links:
+        one.resume_writing()
+    assert (await mount.ending())[1] == EXPIRED.reason
+
+
+async def test_attaches_that_find_no_link_leave_nothing_behind(monkeypatch) -> None:
+    monkeypatch.setattr(proxied_sessions, "_LINK_S", 0.0)
+    current = uplink.CurrentLink()
+    assert await proxied_sessions.ProxiedSessions._linked(Mock(_link=current)) is None
+    assert not current._waiting
+
+
+async def test_a_proxy_asks_ever_less_often_for_a_link_that_is_refused_and_says_so_once(cluster: Site, monkeypatch) -> None:
+    proxy, asked_s, log, ticks = cluster.followers[0], [], Mock(), itertools.count()
+    await cluster.mount(proxy)
+    proxied = state_of(proxy)._proxied
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(downlink.Downlinks, "admits", lambda self, caller: False)
+        why = await proxied._follow(cluster.leader.member)
+    assert "refuses" in why
+
+    async def refused(leader: Any) -> str:
+        asked_s.append(next(ticks) / 20)
+        return why
+
+    monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_log", log)
+    sessions = Mock(_follow=refused, _is_outdated=False, _resources=Mock(clock=lambda: next(ticks) / 20))
+    running = asyncio.create_task(proxied_sessions.ProxiedSessions.run(sessions))
+    await until(lambda: len(asked_s) > 25, "the attempts")
+    running.cancel()
+    assert (asked_s[25] - asked_s[24] >= 1, log.warning.call_count) == (True, 1)
+
+
+async def test_mounts_return_at_the_full_rate_after_a_failover(monkeypatch) -> None:
+    """The rate is 1.5 for each look here."""
+    monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S_MIN", 1.5)
+    near = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False]))
+    sessions = Mock(_sessions={}, _local=Mock(ttl_s=60), _leader=lambda: None, _return=AsyncMock())
+    sessions._link.get, sessions._resources.clock = lambda: near, lambda: near.is_trusted.call_count
+    await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
+    assert sum(call.args[0] for call in sessions._return.call_args_list) in (14, 15)
