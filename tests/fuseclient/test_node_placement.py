@@ -42,9 +42,19 @@ def test_a_clearly_nearer_node_comes_first_and_one_that_was_never_reached_not_at
     for session in range(1, 50):
         one = placed(session, 500)
         one.round_trips_s = {NODES[0]: 0.03, NODES[1]: 0.0002, NODES[2]: 0.0015}
-        assert (one.ranked()[2:], one.unmeasured()) == ([NODES[0]], [NODES[3]])
+        assert (one.ranked()[2:], one.unmeasured()) == ([NODES[0]], [NODES[0], NODES[3]])
         firsts.add(one.ranked()[0])
     assert firsts == {NODES[1], NODES[2]}
+
+
+def test_a_node_is_far_only_after_three_slow_round_trips() -> None:
+    one, (near, noisy, far) = placed(1, 500, count=3), NODES[:3]
+    one.round_trips_s = {}
+    for times_s in ({near: 0.0002, noisy: 0.03, far: 0.03}, {noisy: 0.0002, far: 0.03}, {far: 0.03}, {}):
+        assert one.unmeasured() == list(times_s)
+        for node, time_s in times_s.items():
+            one.measured(node, time_s)
+    assert one.ranked()[-1] == far
 
 
 def test_a_new_client_first_tries_the_node_that_it_will_prefer() -> None:

@@ -179,7 +179,9 @@ class Dialer:
     async def _better(self) -> list[Address]:
         placement, nodes = self.placement, self.placement.unmeasured()
         times_s = await asyncio.gather(*[round_trip_s(node, self._timeouts.stagger_s) for node in nodes])
-        placement.round_trips_s |= {node: time_s for node, time_s in zip(nodes, times_s, strict=True) if time_s is not None}
+        for node, time_s in zip(nodes, times_s, strict=True):
+            if time_s is not None:
+                placement.measured(node, time_s)
         assert self._current is not None
         return placement.better(self._current, is_proxied=self.is_proxied)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -24,6 +25,8 @@ FEW: Final = 64
 MANY: Final = 1024
 #: A node is far if a round trip takes twice as long as to the nearest one, and so much longer. Zones of one region are near.
 _FAR_S: Final = 0.003
+#: One round trip may be slow by chance, so a client measures a far node so many times.
+_MEASUREMENTS: Final = 3
 
 
 @dataclass(slots=True)
@@ -36,9 +39,10 @@ class Placement:
     sessions: int = 0  # of the cluster, about
     nodes: tuple[Address, ...] = ()
     leader: Address | None = None  # None if the cluster has no proxies
-    round_trips_s: dict[Address, float] = field(default_factory=dict)  # of the nodes that have been reached
+    round_trips_s: dict[Address, float] = field(default_factory=dict)  # the shortest, of the nodes that have been reached
     seed: bytes = field(default=b"", repr=False)  # the session's secret, which the client knows before its first attach
     _named: Address | None = field(init=False)
+    _measurements: Counter[Address] = field(init=False, default_factory=Counter)
 
     def __post_init__(self) -> None:
         self._named = None if self.wish in (AUTO, LEADER) else parse_address(self.wish)
@@ -46,9 +50,10 @@ class Placement:
     @property
     def spreads(self) -> bool:
         """Whether the client ranks the nodes. Otherwise it looks for the leader."""
-        if self.wish == LEADER or self.leader is None:
-            return self._named is not None and not self.session  # the first attach tries the named node
-        return self._named is not None or self.is_snapshot or self.sessions > FEW
+        has_proxies = self.leader is not None
+        if self._named is not None:
+            return has_proxies or not self.session  # only the first attach tells whether there are proxies
+        return self.wish == AUTO and has_proxies and (self.is_snapshot or self.sessions > FEW)
 
     @property
     def takes_any_node(self) -> bool:
@@ -56,8 +61,18 @@ class Placement:
         return self.spreads or (self.is_snapshot and self.wish != LEADER)
 
     def unmeasured(self) -> list[Address]:
-        """The nodes whose round trips `ranked` lacks."""
-        return [node for node in self.nodes if node not in self.round_trips_s] if self.spreads else []
+        """The nodes whose round trips `ranked` lacks, or may overestimate."""
+        known = self.round_trips_s.keys() - {node for node in self._far() if self._measurements[node] < _MEASUREMENTS}
+        return [node for node in self.nodes if node not in known] if self.spreads else []
+
+    def measured(self, node: Address, time_s: float) -> None:
+        self.round_trips_s[node] = min(time_s, self.round_trips_s.get(node, math.inf))
+        self._measurements[node] += 1
+
+    def _far(self) -> set[Address]:
+        times_s = {node: self.round_trips_s[node] for node in self.nodes if node in self.round_trips_s}
+        far_s = 2 * min(times_s.values(), default=math.inf) + _FAR_S
+        return {node for node, time_s in times_s.items() if time_s > far_s}
 
     def guessed(self, addresses: Sequence[Address]) -> Sequence[Address]:
         """The order in which to try these. A new client begins where it will probably stay, which saves a TLS handshake."""
@@ -70,14 +85,13 @@ class Placement:
         """The nodes that have been reached, the best one first. Empty unless the client spreads."""
         if not self.spreads:
             return []
-        times_s = {node: self.round_trips_s[node] for node in self.nodes if node in self.round_trips_s}
-        far_s = 2 * min(times_s.values(), default=math.inf) + _FAR_S
+        reached, far = [node for node in self.nodes if node in self.round_trips_s], self._far()
 
         def rank(node: Address) -> tuple[bool, bool, bytes]:
             is_avoided = node == self.leader and self.sessions > MANY
-            return times_s[node] > far_s, is_avoided, self._hash(node)
+            return node in far, is_avoided, self._hash(node)
 
-        return list(dict.fromkeys(filter(None, (self._named, *sorted(times_s, key=rank)))))
+        return list(dict.fromkeys(filter(None, (self._named, *sorted(reached, key=rank)))))
 
     def names_no_node(self, serving: Address) -> bool:
         """Whether the wish is an address that the cluster does not list, and not another name of the node that serves."""
