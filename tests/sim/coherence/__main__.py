@@ -7,6 +7,7 @@ import gc
 import os
 import sys
 
+from jepsen.defects import DEFECTS
 from tests.sim.coherence import clocks
 
 
@@ -15,7 +16,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="of the first run")
     parser.add_argument("--count", type=int, default=60, help="runs")
     parser.add_argument("--seconds", type=float, default=60.0, help="of each run")
-    parser.add_argument("--defect", default="", help="plant one of jepsen's")
+    parser.add_argument("--defect", default="", choices=DEFECTS, metavar="NAME", help="plant one of jepsen's")
     parser.add_argument("-v", "--verbose", action="store_true", help="print every event")
     options = parser.parse_args()
     gc.disable()  # it would run the `finally` blocks of killed processes, at arbitrary times

@@ -65,7 +65,9 @@ def delay(cluster: Cluster, node: Node, rng: Random) -> str:
 
 
 def drift_clocks(cluster: Cluster, node: Node, rng: Random) -> str:
-    rates = [rng.choice((0.5, 0.8, 1.0, CLOCK_RATE_MAX)) for _ in cluster.nodes]
+    """No node's clock is more than CLOCK_RATE_MAX times as fast as another node's, or a mount's. The leases assume that."""
+    slowest = rng.choice((0.5, 0.8, 1.0, 1.0))
+    rates = [slowest * rng.choice((1.0, CLOCK_RATE_MAX)) for _ in cluster.nodes]
     for one, rate in zip(cluster.nodes, rates, strict=True):
         one.host.set_rate(rate)
     return str(rates)

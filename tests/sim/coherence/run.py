@@ -14,11 +14,10 @@ from jepsen.defects import DEFECTS
 from jepsen.history import FAIL
 from tests.sim.coherence import faults
 from tests.sim.coherence.cluster import Cluster, replace_surroundings
-from tests.sim.coherence.workload import Programs
+from tests.sim.coherence.workload import REFUSALS, Programs
 from tests.sim.world import Violation, World
 
 _PROGRAMS = 6
-_REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # the checker judges those of changes, but not of looks
 
 
 class _Trace(logging.Handler):
@@ -75,7 +74,7 @@ def _run(world: World, home: Path, seconds: float) -> str:
     history = sorted(programs.history, key=attrgetter("called"))
     if violations := trees.check(history, coherent=True):
         raise Violation(str(violations[0]))
-    if errors := [one for one in history if one.kind == FAIL and one.result not in _REFUSALS]:
+    if errors := [one for one in history if one.kind == FAIL and one.result not in REFUSALS]:
         raise Violation(f"no error reaches a program: {errors[0]} {errors[0].result}")
     if not programs.through_proxies:
         raise Violation("no proxy has served a mount, so the run proves nothing")

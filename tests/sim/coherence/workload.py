@@ -18,6 +18,7 @@ from keelfs.api.async_volume import AsyncVolume
 from tests.sim.coherence.cluster import Cluster
 from tests.sim.coherence.hosts import Host
 
+REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # the checker judges these
 _MARK = "user.mark"
 _LONGEST = 30  # changes in one place
 _LOOKS = (0.05, 0.3, 0.9)  # after so many of the changes; a new directory stays leased until somebody looks
@@ -124,6 +125,8 @@ class Programs:
             kind, result = OK, (await done).result()
         except OSError as error:
             kind, result = FAIL, errno.errorcode[error.errno]
+            if op == trees.LOOK and result in REFUSALS:  # the checker skips a look that fails, so it shows an impossible name
+                kind, result = OK, [[result], {}]
         self.history.append(Operation(client, process, op, key, value, result, kind, called_s, self._world.now))
         self._world.trace(f"{self.history[-1]} {result if kind == FAIL else ''}")
         if kind == OK and (dialer := volume._connection.current.meta.dialer).is_proxied:
