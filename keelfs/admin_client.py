@@ -37,7 +37,8 @@ from keelfs.protos import (
 
 ELECTION_S: Final = 10.0
 _TIMEOUT_S: Final = 30.0
-_LONG_S: Final = 3600.0  # for calls that process a whole volume
+_LONG_S: Final = 3600.0
+_WHOLE_TREE_S: Final = math.inf  # for calls whose time grows with the number of files. Keepalives notice a dead node
 _CONNECT_S: Final = 2.0
 _AGAIN_S: Final = 0.2
 _HOPS_MAX: Final = 8
@@ -136,7 +137,7 @@ class AdminClient:
 
     def destroy_volume(self, name: str, *, force: bool, check_only: bool = False) -> admin_pb2.DestroyVolumeReply:
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only)
-        return self._call("DestroyVolume", request, timeout_s=_LONG_S)  # type: ignore[no-any-return]
+        return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
     # dumps
 
@@ -152,8 +153,8 @@ class AdminClient:
         return dict(self._call("BackupSnapshots", request, timeout_s=_LONG_S, reads=True).ages_s)
 
     def run_backup(self, volume: str) -> str:
-        """Let the leader back up a volume; returns the backup as JSON. It has no deadline, for the reasons of `_pieces`."""
-        return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=math.inf).backup_json)
+        """Let the leader back up a volume; returns the backup as JSON."""
+        return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_WHOLE_TREE_S).backup_json)
 
     def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
         request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)
@@ -182,7 +183,7 @@ class AdminClient:
         request = admin_pb2.RemoveTreeRequest(
             volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2], ino=ino
         )
-        return self._call("RemoveTree", request, timeout_s=_LONG_S)  # type: ignore[no-any-return]
+        return self._call("RemoveTree", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
     def trash(self, volume: str) -> Iterator[admin_pb2.TrashPage]:
         """What is in the trash, page by page."""
@@ -198,7 +199,7 @@ class AdminClient:
     def snapshots(self, method: str, volume: str, path: bytes, request: bytes = b"") -> admin_pb2.SnapshotsReply:
         """`method`: ReadSnapshots, ChangeSnapshots or RestoreSnapshot."""
         asked, reads = admin_pb2.SnapshotsRequest(volume=volume, path=path, request=request), method == "ReadSnapshots"
-        return self._call(method, asked, None if reads else _LONG_S, reads=reads)  # type: ignore[no-any-return]
+        return self._call(method, asked, None if reads else _WHOLE_TREE_S, reads=reads)  # type: ignore[no-any-return]
 
     # quotas
 
@@ -215,7 +216,7 @@ class AdminClient:
 
     def summary(self, volume: str, *, path: bytes, ino: int, depth: int, entries: int) -> admin_pb2.SummaryReply:
         request = admin_pb2.SummaryRequest(volume=volume, path=path, ino=ino, depth=depth, entries=entries)
-        return self._call("Summary", request, timeout_s=_LONG_S, reads=True)  # type: ignore[no-any-return]
+        return self._call("Summary", request, timeout_s=_WHOLE_TREE_S, reads=True)  # type: ignore[no-any-return]
 
     # grants
 
