@@ -16,6 +16,7 @@ from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.base.exit_codes import FsckExitCode
+from keelfs.base.part import WHOLE, Part
 from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
 from keelfs.objects import block
@@ -86,7 +87,7 @@ def test_exchanged_objects_are_found(scene: Scene, others: tuple[str, int]) -> N
 
 def test_the_parts_of_a_deep_check_read_every_object_once(scene: Scene) -> None:
     flip(path_of(scene, 0), 12_345)
-    whole, *parts = (fsck(scene, FsckOptions(deep=True, part=part)) for part in ((1, 1), (1, 2), (2, 2)))
+    whole, *parts = (fsck(scene, FsckOptions(deep=True, part=part)) for part in (WHOLE, Part(0, 2), Part(1, 2)))
     assert sum(one.read_bytes for one in parts) == whole.read_bytes
     assert all(one.read_bytes for one in parts)
     assert [found for one in parts for found in one.found] == whole.found != []

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.slice_table import SliceTable
+from keelfs.base.part import Part
 from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
@@ -91,18 +92,18 @@ class _Reading(NamedTuple):
 def read(
     why_bad: Callable[[str, bytes], str],
     table: SliceTable,
-    part: tuple[int, int],
+    part: Part,
     digests_of: Callable[[int], bytes],
     known: set[str],
     findings: Findings,
     advance: Callable[[int, int], None],
 ) -> Iterator[Fault]:
     """Read every object except the `known` bad ones, several at a time, and verify its checksums and its digest. `why_bad`: as
-    the function below, for the volume's stores. `digests_of`: those of a slice, or none. `part`: K and N, for the Kth of N
-    parts. A slice is in the same part in every run. Raises ObjectStoreError."""
+    the function below, for the volume's stores. `digests_of`: those of a slice, or none. `part`: of the slices.
+    Raises ObjectStoreError."""
 
     def rows() -> Iterator[int]:
-        return (row for row, number in enumerate(table.number) if number % part[1] == part[0] - 1)
+        return (row for row, number in enumerate(table.number) if part.owns(number.to_bytes(8)))
 
     total = sum(table.size[row] for row in rows())
     with ThreadPoolExecutor(THREADS, "fsck") as pool:

@@ -24,6 +24,7 @@ from keelfs.admin.fsck.source import MovedOn, Source, View
 from keelfs.admin.fsck.temporary_files import TemporaryFiles
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes, Progress
+from keelfs.base.part import WHOLE, Part
 from keelfs.client.data.keyring import Keyring
 from keelfs.core import keys, reads
 from keelfs.core.cluster import mirror
@@ -55,7 +56,7 @@ class FsckOptions:
     carry_out: bool = False  # and make them
     keys: KeySource | None = None  # for `deep`
     processes: Processes = field(default_factory=Processes)
-    part: tuple[int, int] = (1, 1)  # K and N: `deep` reads the Kth of N parts of the objects
+    part: Part = WHOLE  # of the objects, for `deep`
 
 
 def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -125,8 +126,8 @@ def _check_objects(source: Source, state: State, options: FsckOptions, findings:
     if not source.is_current:
         findings.remarks.append("the objects were not checked: this node may lack later changes of its cluster")
         return
-    if options.part != (1, 1):
-        findings.remarks.append("only part {} of {} of the objects is read".format(*options.part))
+    if options.part != WHOLE:
+        findings.remarks.append(f"only the part {options.part.index}/{options.part.count} of the objects is read")
     slices = slices_in_objects(state)
     for volume in volumes:
         try:

@@ -40,7 +40,6 @@ from keelfs.core.volumes import keep_only
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.image.file import ImageHeader
 
-#: Called with the received and the total number of bytes.
 #: Opens a client for a cluster, by its administration addresses, separated by commas.
 Connect = Callable[[str], AbstractContextManager[AdminClient]]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import sys
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ from keelfs.base.console import emit_json, fail, fail_by_bug, say, show, size_te
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
 from keelfs.base.forked import Processes
+from keelfs.base.part import WHOLE, Part
 from keelfs.base.terminal import byte_progress, count_progress
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
@@ -80,7 +80,7 @@ def fsck(
         Path | None, typer.Option("--data", help="Check the data directory of a stopped node instead of TARGET.")
     ] = None,
     deep: Annotated[bool, typer.Option("--deep", help="Read every object; verify its checksums and its digest.")] = False,
-    part: Annotated[str, typer.Option(metavar="K/N", help="With --deep: read only the Kth of N parts of the objects.")] = "",
+    part: Annotated[str, typer.Option(metavar="I/N", help="With --deep: read only part I of N of the objects, from 0.")] = "",
     metadata_only: Annotated[bool, typer.Option("--metadata-only", help="Do not check the object store.")] = False,
     cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
@@ -122,13 +122,10 @@ def _require_sense(target: str, data: Path | None, deep: bool, metadata_only: bo
         raise ClientError(why, exit_code=ExitCode.USAGE)
 
 
-def _part(text: str, deep: bool) -> tuple[int, int]:
-    if not text:
-        return 1, 1
-    found = re.fullmatch(r"([0-9]{1,6})/([0-9]{1,6})", text)
-    if not deep or found is None or not 1 <= int(found[1]) <= int(found[2]):
-        raise ClientError("--part needs --deep, and a value such as 3/20, from 1/N to N/N", exit_code=ExitCode.USAGE)
-    return int(found[1]), int(found[2])
+def _part(text: str, deep: bool) -> Part:
+    if text and not deep:
+        raise ClientError("--part divides only the reading of objects; add --deep", exit_code=ExitCode.USAGE)
+    return Part.parse(text) if text else WHOLE
 
 
 def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None:
