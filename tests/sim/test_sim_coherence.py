@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+
+from jepsen.checkers import trees
+from tests.sim.coherence.workload import Programs
 
 
 def simulate(*options: str) -> subprocess.CompletedProcess[str]:
@@ -30,3 +36,12 @@ def test_the_checker_finds_a_planted_defect(defect: str) -> None:
 @pytest.mark.soak
 def test_a_mistyped_defect_does_not_count_as_found() -> None:
     assert simulate("--count=1", "--defect=reads-without-leash").returncode == 2
+
+
+@pytest.mark.asyncio(loop_scope="session")
+async def test_a_look_that_misses_its_directory_is_a_violation() -> None:
+    programs, ask = MagicMock(history=[]), Programs._ask
+    programs._cluster.hosts, programs._world.now = [asyncio, asyncio], 0.0
+    await ask(programs, 0, 0, "mkdir", "d", [""], AsyncMock(return_value=None))
+    await ask(programs, 1, 0, trees.LOOK, "d", [""], AsyncMock(side_effect=OSError(errno.ENOENT, "")))
+    assert trees.check(programs.history, coherent=True)
