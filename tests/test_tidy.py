@@ -126,3 +126,9 @@ def test_no_test_sleeps() -> None:
         if isinstance(node, ast.Call) and re.match(r"(time\.|asyncio\.)?sleep\((?!0[,)])", ast.unparse(node))
     ]
     assert sleeps == []
+
+
+def test_the_product_leaves_the_programs_random_numbers_alone() -> None:
+    """The Python API drew its jitter from them, in a thread. That changed the sequence of a program that had seeded them."""
+    product = [path for path in MODULES if not relative(path).startswith(TOOLS)]
+    assert [relative(path) for path in product if re.search(r"(?<![\w.])random\.[a-z]+\b", path.read_text())] == []

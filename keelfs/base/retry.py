@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from keelfs.base.chance import CHANCE
+
 _EXPONENT_MAX: Final = 100  # a loop may fail for months, and a power of floats overflows
 
 
@@ -42,7 +44,7 @@ class Backoff:
         self, policy: RetryPolicy, *, rng: random.Random | None = None, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._policy = policy
-        self._uniform = rng.uniform if rng else random.uniform
+        self._uniform = rng.uniform if rng else CHANCE.uniform
         self._clock = clock
         self.reset()
 

@@ -16,13 +16,13 @@ import contextlib
 import fcntl
 import json
 import os
-import random
 import re
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.client.session.tls import ClientTlsFiles
@@ -111,7 +111,7 @@ def remember(addresses: Iterable[str], note: Note) -> None:
         with _locked():
             directory.mkdir(mode=0o700, exist_ok=True)
             names = os.listdir(directory)
-            for name in random.sample(names, min(len(names), _NOTES_CHECKED_MAX)):
+            for name in CHANCE.sample(names, min(len(names), _NOTES_CHECKED_MAX)):
                 if _read(directory / name) is None:
                     (directory / name).unlink(missing_ok=True)
             for address in addresses:

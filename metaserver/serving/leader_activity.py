@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.base.chance import CHANCE
 from keelfs.metaserver.activity.directories import Directories
 from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S, without_locks
 from keelfs.metaserver.activity.sampler import PERIOD_S, Sampler
@@ -58,7 +58,7 @@ class LeaderActivity:
     def __init__(
         self,
         resources: ServerResources,
-        draw: Callable[[], float] = random.random,
+        draw: Callable[[], float] = CHANCE.random,
         cpu_clock: Callable[[], float] = time.process_time,
     ) -> None:
         self.is_on: Final = resources.config.statistics

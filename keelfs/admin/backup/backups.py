@@ -14,7 +14,6 @@ stay while a chain lists them. Other parts without `complete` are being written,
 from __future__ import annotations
 
 import json
-import random
 import re
 import secrets
 import zlib
@@ -25,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.errors import ClientError
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.protos import dump_frames
@@ -145,7 +145,7 @@ def damaged_link(store: ObjectStore, backup: Backup) -> str:
         if sum([sizes.get(key, 0) for key in keys]) != link.size:
             return link.name
         parts += [(link.name, *pair) for pair in zip(keys, link.checksums, strict=True)]
-    sample = random.sample(parts, min(len(parts), _SAMPLE))
+    sample = CHANCE.sample(parts, min(len(parts), _SAMPLE))
     return next((name for name, key, checksum in sample if zlib.crc32(store.get(key)) != checksum), "")
 
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import random
 import time
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.log import get_logger
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import TlsContext
@@ -42,7 +42,7 @@ class CertificateWatch:
     async def run(self) -> None:
         while True:
             await self.look(time.time())
-            await asyncio.sleep(self._meta.attachment.ttl_s * random.uniform(0.1, 0.5))
+            await asyncio.sleep(self._meta.attachment.ttl_s * CHANCE.uniform(0.1, 0.5))
 
     async def look(self, now_s: float) -> None:
         """Check the files once. `now_s`: since the epoch."""

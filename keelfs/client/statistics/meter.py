@@ -17,12 +17,12 @@ and calls `begin` and `end` for one that has to wait.
 from __future__ import annotations
 
 import errno
-import random
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from keelfs.base.chance import CHANCE
 from keelfs.client.attr import Attr
 from keelfs.client.statistics.processes import Process, Processes
 from keelfs.objects.durations import Waits, messages
@@ -112,7 +112,7 @@ class Sample:
 class RequestMeter:
     """`samples`: the recent ones, in the order of their ends. `root`: the mount's top inode. For the event loop only."""
 
-    def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = random.random) -> None:
+    def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = CHANCE.random) -> None:
         self.totals = Totals()
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self.record_from_s = SLOW_S

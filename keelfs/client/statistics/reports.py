@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import random
 import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.clock import Clock, LoopClock, Timer
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
@@ -108,7 +108,7 @@ def _rss_bytes() -> int:
 class Reporter:
     """Sends a report now, on each new stream, and about every INTERVAL_S. `close` adds the last one to the detach."""
 
-    def __init__(self, statistics: Statistics, clock: Clock | None = None, chance: Callable[[], float] = random.random) -> None:
+    def __init__(self, statistics: Statistics, clock: Clock | None = None, chance: Callable[[], float] = CHANCE.random) -> None:
         self._statistics = statistics
         self._clock = clock or LoopClock()
         self._chance = chance

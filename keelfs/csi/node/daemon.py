@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.csi.node.control_groups import PodGroup
@@ -74,4 +74,4 @@ async def _repeat(job: Callable[[], Awaitable[None]], every_s: float) -> None:
                     "a periodic job failed", job=job.__name__, why=str(error), exc_info=not isinstance(error, ClientError)
                 )
             known, failures = str(error), failures + 1
-        await asyncio.sleep((min(_AGAIN_S, 2.0 * failures) if failures else every_s) * random.uniform(0.9, 1.1))
+        await asyncio.sleep((min(_AGAIN_S, 2.0 * failures) if failures else every_s) * CHANCE.uniform(0.9, 1.1))

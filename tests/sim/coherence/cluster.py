@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 from keelfs.api import async_file, client, lent, runner
 from keelfs.api.async_volume import AsyncVolume
+from keelfs.base.chance import CHANCE
 from keelfs.base.workers import Workers
 from keelfs.core.cluster import formats
 from keelfs.metaserver import server
@@ -73,7 +74,7 @@ def replace_surroundings(world: World) -> None:
     os.urandom = random._urandom = rng.randbytes
     os.getpid = lambda: 1  # clients send it
     random.Random.seed = lambda self, given=None: seed(self, rng.random() if given is None else given)
-    random.seed(world.seed)
+    CHANCE.seed(world.seed)
     for name, module in list(sys.modules.items()):
         for kind in vars(module).values() if name.startswith("keelfs.") else ():
             if isinstance(kind, type) and kind.__module__ == name and kind.__hash__ is object.__hash__:
