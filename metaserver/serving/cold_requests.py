@@ -105,6 +105,11 @@ def _read(stream: Stream, request: pb.Request, txn: ReadTxn) -> None:
     _ROWS[kind](WithSnapshots(txn), stream, getattr(request, kind))
 
 
+def _listing_of(stream: Stream, request: pb.Request) -> int:
+    """Only streams that see the same subtree share it: a wait must tell nothing about another one."""
+    return hash((stream.volume, stream.guard and stream.guard.subtree.top, request.readdir.SerializeToString()))
+
+
 class ColdRequests:
     """`txn`: the store, as the queries read it."""
 
@@ -112,6 +117,7 @@ class ColdRequests:
         self.prefetcher: Final = prefetcher
         self._txn = txn
         self._listed: dict[int, float] = {}  # hashes of listings that were in memory, and until when that counts
+        self._listing: dict[int, asyncio.Future[None]] = {}  # the prefetches of listings that are under way, by their hashes
 
     def would_block(self, stream: Stream, request: pb.Request, kind: str) -> bool:
         if (row := _ROWS.get(kind)) is None:
@@ -125,15 +131,31 @@ class ColdRequests:
         if kind != "readdir":
             return self.prefetcher.would_block(read)
         # Thousands of mounts share one encoded page (listing_pages.py), so they must share this work too.
-        listing, now_s = hash(request.readdir.SerializeToString()), time.monotonic()
-        if now_s < self._listed.get(listing, 0):
+        listing = _listing_of(stream, request)
+        if time.monotonic() < self._listed.get(listing, 0):
             return False
-        if self.prefetcher.would_block(read):
+        if listing in self._listing or self.prefetcher.would_block(read):
             return True
+        self._note_listed(listing)
+        return False
+
+    def _note_listed(self, listing: int) -> None:
         if len(self._listed) >= _LISTED_MAX:
             self._listed.clear()
-        self._listed[listing] = now_s + KNOWN_S
-        return False
+        self._listed[listing] = time.monotonic() + KNOWN_S
+
+    def prefetch_read(self, stream: Stream, request: pb.Request) -> asyncio.Future[None]:
+        """Like `prefetch`, for one of READS. Equal listings share one."""
+        if not request.HasField("readdir"):
+            return self.prefetch(stream, [request])
+        if (listing := _listing_of(stream, request)) not in self._listing:
+            self._listing[listing] = done = self.prefetch(stream, [request])
+            done.add_done_callback(lambda _: self._prefetched(listing))
+        return self._listing[listing]
+
+    def _prefetched(self, listing: int) -> None:
+        del self._listing[listing]
+        self._note_listed(listing)
 
     def prefetch(self, stream: Stream, requests: Sequence[pb.Request]) -> asyncio.Future[None]:
         """`would_block` must have held for one of them."""

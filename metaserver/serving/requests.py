@@ -184,7 +184,7 @@ class Requests:
         """Put off one read. It begins again from the guard, so it sees the state and the leases of that moment."""
         stream.in_flight += 1
         stream.lane.hold(_waiting_bytes(received))
-        done = self._cold.prefetch(stream, [received[0]])
+        done = self._cold.prefetch_read(stream, received[0])
         done.add_done_callback(lambda _: self._resume(session, stream, received, reported, (received[0].id,)))
 
     def _prefetch_rest(self, session: LiveSession, stream: Stream, rest: list[wire.Received], reported: bool) -> None:

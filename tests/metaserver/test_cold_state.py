@@ -159,6 +159,20 @@ async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: D
 
 
 @in_loop
+async def test_equal_listings_share_one_prefetch(tmp_path: Path, disk: Disk) -> None:
+    async with cold(tmp_path) as (harness, peer, directories):
+        peers, asked = [peer, await harness.peer()], pb.ReadDir(ino=directories[5], attrs=True)
+        disk.goes.clear()
+        before = disk.reads
+        pages = asyncio.gather(*[one.read(readdir=asked) for one in peers])
+        sessions = harness.server.leader_state.sessions
+        await until(lambda: all(sessions.get(one.attached.session).stream.in_flight for one in peers), "both requests")
+        disk.goes.set()
+        assert all(page.entries for page in await pages)
+        assert disk.reads == before + 1
+
+
+@in_loop
 async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
 
