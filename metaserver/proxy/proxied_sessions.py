@@ -62,6 +62,7 @@ _GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for wh
 #: After a failover, the mounts that wait for nothing attach again within this part of their time to live.
 _RETURN_PART: Final = 1 / 3
 _RETURNS_PER_S_MIN: Final = 20
+_RETURNS_MAX: Final = 32  # at once, with the attaches that wait for the leader. So a busy cluster takes longer
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
 _RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
 _FAILURES_LOGGED: Final = 10  # fewer are normal during an election
@@ -91,6 +92,7 @@ class ProxiedSessions:
         self._acknowledgements = acknowledgements
         self._sessions: dict[int, ProxiedSession] = {}
         self._returning: dict[int, ProxiedSession] = {}  # those that are cut off, and wait for their turn to attach again
+        self._attaching = 0
         self._term = 0  # of the last link
         self._linked_s = resources.clock()  # when it was last in use
         #: The state here lacks what a leader has. True from link to link, until one is in use or no leader can be reached.
@@ -111,6 +113,7 @@ class ProxiedSessions:
             return None if is_local else self._without_leader(attach, permit)
         self._proxy.presume(attach.session, attach.open_inodes)
         channel = Channel(uplink, _opening(attach, connected, self._resources.config.name))
+        self._attaching += 1
         try:
             first = await channel.first
             if first is None or first.HasField("end"):
@@ -118,6 +121,8 @@ class ProxiedSessions:
         except BaseException:
             channel.close()
             raise
+        finally:
+            self._attaching -= 1
         m = first.attached
         record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
         return self._add(record, channel, m)
@@ -267,6 +272,7 @@ class ProxiedSessions:
 
     async def _return(self, count: int) -> None:
         """Have `count` vouched mounts attach again, and end as many sessions of this node, so that they get real ones."""
+        count = max(min(count, _RETURNS_MAX - self._attaching), 0)
         streams = (one.stream for one in self._returning.values() if one.stream is not None and one.stream.ending is None)
         for stream in list(itertools.islice(streams, count)):
             stream.end(ATTACH_AGAIN)

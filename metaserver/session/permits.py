@@ -172,7 +172,8 @@ class Permits:
                 return reads.getattr(self._txn, root_of(one))
 
         try:
-            top, outer = resolve(path), self.outer_grant(permit.caller, permit.volume, permit.path)
+            top = resolve(path)
+            outer = self.outer_grant(permit.caller, permit.volume, permit.path) if permit.grant.users else None
             return top.ino != subtree.top or (outer is not None and not self.subtree(outer, resolve(outer.path)).contains(top))
         except (FsError, CorruptState, Denied):
             return True
