@@ -100,7 +100,8 @@ class Adapter(pyfuse3.Operations):
         self.requests[name] += 1
         meter, began_s, waiting, value, code = self._meter, monotonic(), None, None, 0
         try:
-            self._operations.check_lease()
+            if (renewal := self._operations.check_lease()) is not None:
+                await renewal
             value = o.member(self._operations, name)(*arguments, **options)
             if inspect.iscoroutine(value):
                 value = eager.start(value)

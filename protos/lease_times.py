@@ -11,6 +11,8 @@ LEASE_S: Final = 5.0
 LEASE_MAX_S: Final = 20.0
 #: For so long after it sent a renewal that was granted, a mount answers from its caches.
 TRUSTED_S: Final = 3.5
+#: A renewal with `rests` is trusted for so much less. So a proxy grants it at once, if it has renewed its link that recently.
+LINK_AGE_S: Final = 0.75
 #: For so long, a kernel keeps the names and attributes of such an answer by default.
 CACHED_S: Final = 1.0
 #: The leader's clock may run so many times as fast as a mount's.

@@ -68,6 +68,7 @@ class ClientFrame(_message.Message):
     RELEASED_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
+    RESTS_FIELD_NUMBER: _builtins.int
     HEARD_FIELD_NUMBER: _builtins.int
     HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
@@ -80,6 +81,8 @@ class ClientFrame(_message.Message):
     """orderly end of the session; nothing follows"""
     renew: _builtins.bool
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
+    rests: _builtins.bool
+    """with `renew`, at a proxy: the client lets this lease lapse, and goes on acknowledging"""
     heard: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
     holds_follow: _builtins.bool
@@ -119,6 +122,7 @@ class ClientFrame(_message.Message):
         released: _abc.Iterable[_builtins.int] | None = ...,
         detach: _builtins.bool = ...,
         renew: _builtins.bool = ...,
+        rests: _builtins.bool = ...,
         heard: _builtins.int = ...,
         holds_follow: _builtins.bool = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
@@ -129,7 +133,7 @@ class ClientFrame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "returned", b"returned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,6 +63,7 @@ class SimulatedMount:
         name = MountReport(version=__version__, host=reports.host_of(number), mountpoint="/mnt/data").SerializeToString()
         load = 0 if is_idle else 1 + number % _LOADS
         self._report_now = functools.partial(self._report, name, load, is_slow, time.monotonic())
+        self.meta.events.needs_lease.subscribe(lambda: not is_idle)
         self.meta.events.stream_started.subscribe(self._report_now)
         self._report_now()
         self._poll()
@@ -70,16 +71,22 @@ class SimulatedMount:
     async def list_directory(self, name: bytes) -> int:
         """Read a directory below the root as `ls -l` does, and open a file there. Returns the number of entries."""
         await self._time.turn()
-        ino = Attr((await self.meta.read(pb.Request(lookup=pb.Lookup(parent=self.meta.root, name=name)))).attr).ino
+        ino = Attr((await self._read(pb.Request(lookup=pb.Lookup(parent=self.meta.root, name=name)))).attr).ino
         noted = self.meta.change(pb.Request(note_reads=pb.NoteReads(inodes=[ino], atime_ns=time.time_ns())))
         total, cookie, eof = 0, 0, False
         while not eof:
-            page = await self.meta.read(page_request(ino, cookie))
+            page = await self._read(page_request(ino, cookie))
             parts = list(map(_summary, page.packed_entries)) or [(len(page.entries), page.entries[-1].cookie)]
             total, cookie, eof = total + sum(count for count, _ in parts), parts[-1][1], page.eof
-        await self.meta.read(pb.Request(open=pb.Open(ino=ino + 1 + self.meta.session_id % total, want_slices=True)))
+        await self._read(pb.Request(open=pb.Open(ino=ino + 1 + self.meta.session_id % total, want_slices=True)))
         await noted
         return total
+
+    async def _read(self, request: pb.Request) -> pb.Response:
+        """For a program, so the caches would be asked first."""
+        if (renewal := self.meta.check_lease()) is not None:
+            await renewal
+        return await self.meta.read(request)
 
     def _notified(self, notification: pb.Notification) -> None:
         if notification.HasField("recall"):

@@ -270,8 +270,12 @@ class KernelDriver:
             return monotonic()
         ino, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, None, 0.0
         try:
-            self._check_lease()  # after a pause of this process, the caches must expire before they answer
-            value = route.call(self._port, ino, request, _caller(uid, gid, pid))
+            if (renewal := self._check_lease()) is None:  # after a pause of this process, the caches must expire first
+                value = route.call(self._port, ino, request, _caller(uid, gid, pid))
+            else:
+                if opcode == Opcode.WRITE:  # through a handle of an earlier worker. The next request overwrites the buffer
+                    request = request._replace(data=memoryview(bytes(request.data)))
+                value = _call_after(renewal, functools.partial(route.call, self._port, ino, request, _caller(uid, gid, pid)))
             if value.__class__ is CoroutineType:
                 value = eager.start(value)  # most coroutines finish without waiting, and then need no task
             if value is not None and hasattr(value, "__await__"):
@@ -562,6 +566,12 @@ def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
 
 async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:
     found = port.operations.io.read(ino, request.fh, request.offset, request.size)
+    return await found if inspect.isawaitable(found) else found
+
+
+async def _call_after(renewal: Awaitable[None], call: Callable[[], Any]) -> Any:
+    await renewal
+    found = call()
     return await found if inspect.isawaitable(found) else found
 
 

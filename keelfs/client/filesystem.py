@@ -38,6 +38,7 @@ from keelfs.client.files.reopening import Reopening
 from keelfs.client.operations import KernelCache
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, RECONNECTED
 from keelfs.client.session.terms import Terms
+from keelfs.protos.lease_times import CACHED_S
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_api import MetaApi
@@ -116,9 +117,15 @@ class FileSystem:
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
         self.check_lease, self.lease_left_s = meta.check_lease, meta.lease_left_s
         meta.events.reset.subscribe(self.reset)
+        meta.events.needs_lease.subscribe(self._needs_lease)
         cache.always_asks = self._is_strong = options.strong
         self._is_uncached = False
         self._follow_right_to_cache()
+
+    def _needs_lease(self) -> bool:
+        """Whether programs may see something cached without a request that can wait. Only the kernel's requests can."""
+        cache, ttl_s = self.cache, max(self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s)
+        return cache.kernel is None or ttl_s > CACHED_S or bool(cache.files or cache.handles.dirs)
 
     def _follow_right_to_cache(self) -> None:
         cache = self.cache

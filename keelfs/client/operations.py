@@ -243,8 +243,9 @@ class Operations(Protocol):
     def listings(self) -> ListingOperations: ...
 
     def attach_kernel(self, cache: KernelCache) -> None: ...
-    def check_lease(self) -> None:
-        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped."""
+    def check_lease(self) -> Awaitable[None] | None:
+        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped.
+        The request must wait for the result, if there is one."""
 
     def lease_left_s(self) -> float:
         """For how long other mounts' changes would wait for this one if it stopped now, less the default lifetime."""

@@ -136,7 +136,7 @@ class ProxiedSession:
         self._proxy = proxy
         self._channel = channel
         self._attached = attached
-        self._unanswered: dict[int, tuple[int, bool]] = {}  # by id: the request's bytes, and whether it is one of _SHOWING
+        self._unanswered: dict[int, tuple[int, str]] = {}  # by id: the request's bytes and its kind
         self._report = b""
         self._gist: int | None = None  # of the last report that was kept
         self._reported_s = -math.inf
@@ -178,6 +178,8 @@ class ProxiedSession:
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
         proxy, now_s = self._proxy, self.session.heard_s
+        if frame.renew and self.stream is not None:
+            self.stream.rests = frame.rests
         if frame.holds_follow and frame.heard and self.stream is not None:
             proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.heard))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
@@ -198,6 +200,9 @@ class ProxiedSession:
             return False
         if self.may_lease:
             self._send(meta_pb2.ClientFrame(renew=True))
+        elif stream.rests and stream.ending is None and (uplink := self._proxy.link.get()) is not None and uplink.is_fresh:
+            stream.frame.renewed = True
+            stream.wake()
         else:
             self._proxy.renewals.ask(stream)
         return True
@@ -239,7 +244,7 @@ class ProxiedSession:
     def _expect(self, stream: Stream, request: meta_pb2.Request, kind: str, size: int) -> None:
         if request.id in self._unanswered:
             raise wire.FrameError(f"two unanswered requests have the id {request.id}")
-        self._unanswered[request.id] = size, kind in _SHOWING
+        self._unanswered[request.id] = size, kind
         stream.in_flight += 1
         stream.lane.hold(size)
         self.may_lease |= kind in _LEASING
@@ -266,14 +271,14 @@ class ProxiedSession:
         if frame.HasField("end"):
             stream.end(Ending.of(frame.end))
             return
-        if frame.holds_nothing and not self._unanswered:
+        if frame.holds_nothing and not any(kind in _LEASING for _, kind in self._unanswered.values()):
             self.may_lease = False
         freed = 0
         for response in frame.responses:
-            size, shows = self._unanswered.pop(response.id, (0, False))
+            size, kind = self._unanswered.pop(response.id, (0, ""))
             freed += size
             stream.in_flight -= 1
-            if shows and response.attr:
+            if kind in _SHOWING and response.attr:
                 self._watch(stream, response.attr)
             stream.frame.responses.append(response)
             stream.account(response.ByteSize())

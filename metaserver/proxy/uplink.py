@@ -19,7 +19,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import link_pb2, meta_pb2
-from keelfs.protos.lease_times import TRUSTED_S
+from keelfs.protos.lease_times import LINK_AGE_S, TRUSTED_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
 
@@ -28,7 +28,7 @@ Answered = Callable[[link_pb2.LinkItem | None], None]
 
 ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has another leader; resume the session", stays=True)
 
-_RENEW_S: Final = 1.0
+_RENEW_S: Final = 0.5  # less than LINK_AGE_S
 _HELD_BYTES_MAX: Final = 16 << 20  # beyond this, the link is not read
 
 
@@ -68,6 +68,11 @@ class Uplink:
     def is_behind(self) -> bool:
         """Whether a frame of the leader waits for the state here."""
         return bool(self._held)
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether the link's lease outlasts a resting one that begins now."""
+        return self._clock() < self._renewed_s + LINK_AGE_S
 
     def is_trusted(self) -> bool:
         """Whether the leader still waits for this proxy. Closes the link if that is not certain any more."""

@@ -7,6 +7,7 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
   got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
 - A change of contents is answered at once. Its author waits with a request of its own (AwaitHeard).
 - A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py).
+- A client whose lease rests gets a whole lease period, as if it had just renewed.
 - A lease outlasts its stream, because the client may not have noticed the end.
 """
 
@@ -84,17 +85,19 @@ class Acknowledgements:
         """An operation was applied, and its invalidations are queued in these streams. `evicted`: they prepare an exclusive
         lease on these inodes instead. `moved`: the files that have lost a name."""
         now_s = self._clock()
-        waiting = [one for one in streams if one.acknowledges and one.session != session and one.lease_ends_s > now_s]
+        waiting = [one for one in streams if one.acknowledges and one.session != session and one.awaited_until_s(now_s) > now_s]
         if not waiting or not seq:
             return
         change = self._changes[session, seq] = _Unacknowledged((session, seq), len(waiting), now_s, moved)
         for stream in waiting:
-            self._waiting.setdefault(stream, OrderedDict())[change] = _Awaited(stream.next_notice, stream.lease_ends_s, change)
+            awaited = _Awaited(stream.next_notice, stream.awaited_until_s(now_s), change)
+            self._waiting.setdefault(stream, OrderedDict())[change] = awaited
             stream.awaited(session, seq, evicted)
 
     def ping(self, stream: Stream, then: Callable[[], None]) -> None:
         """Call `then` when the client has acknowledged everything up to now, or when its stream has ended instead."""
-        if stream.lease_ends_s <= self._clock():
+        now_s = self._clock()
+        if stream.awaited_until_s(now_s) <= now_s:
             self._too_slow(stream)
         stream.ask_for_acknowledgement()
         self.notified(0, seq := next(self.own_seqs), [stream])

@@ -17,6 +17,7 @@ from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import Lane, Share
+from keelfs.protos.lease_times import LEASE_S
 
 #: At this rate, one identity needs eight years to use up the slice numbers.
 NUMBERS_PER_S: Final = 1 << 20
@@ -96,6 +97,7 @@ class Stream(Outbox):
         self.proxy = ""  # the name of that node
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
+        self.rests = False  # the client of this proxy lets its lease lapse, and goes on acknowledging
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.snapshot = 0  # the number of the snapshot that the session's root is in
@@ -103,3 +105,7 @@ class Stream(Outbox):
         self.reserves_owners = False  # also under quotas of users and groups
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
+
+    def awaited_until_s(self, now_s: float) -> float:
+        """Until when a change of this moment waits for the client's acknowledgement."""
+        return now_s + LEASE_S if self.rests and self.ending is None else self.lease_ends_s

@@ -48,6 +48,18 @@ async def cached_open(both: Scene) -> tuple[int, int]:
     return ino, opened.fh
 
 
+async def test_the_lease_may_rest_only_under_a_kernel_and_while_nothing_is_open(both: Scene) -> None:
+    fs, needs_lease = both.one.fs, both.one.meta.events.needs_lease
+    assert any(needs_lease.ask())
+    fs.attach_kernel(mock.Mock(**{"settled.return_value": None}))
+    ino, fh = await cached_open(both)
+    assert any(needs_lease.ask())
+    await close(fs, ino, fh)
+    await until(lambda: not any(needs_lease.ask()), "the end of the open")
+    await both.one.mkdir("leased")
+    assert any(needs_lease.ask())
+
+
 async def assert_survives(both: Scene, ino: int, fh: int) -> None:
     """The file is not reaped with a file that is removed later, but when it is closed."""
     store, late = both.harness.server.store, both.one.fs.cache.late_holds

@@ -25,7 +25,7 @@ from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import Port
-from tests.waiting import let_pass_async
+from tests.waiting import let_pass_async, until
 
 ALL_FLAGS = struct.pack("<IIIII44x", 7, 45, 131072, 0xFFFFFFFF, 0x7FF)
 
@@ -120,6 +120,19 @@ async def test_an_old_kernel_is_refused_with_a_reason() -> None:
         await kernel.serving
     kernel.ours.close()
     os.close(kernel.fd)
+
+
+async def test_a_request_waits_for_a_lease_that_rests_and_keeps_its_data(kernel: FakeKernel) -> None:
+    node = kernel.toy.add(ROOT, b"f", 0o100644, Caller(0, 0, 0))
+    kernel.toy.renewal = renewal = asyncio.get_running_loop().create_future()
+    await kernel.tell(Opcode.WRITE, node.ino, protocol.WRITE_IN.pack(node.ino, 0, 4, 0, 0, 0) + b"data")
+    await until(lambda: kernel.driver.stats().get("write"), "the request")
+    kernel.toy.renewal = None
+    await kernel.ask(Opcode.LOOKUP, 1, b"x" * 99 + b"\0")
+    assert not node.size
+    renewal.set_result(None)
+    await kernel.reply()
+    assert await kernel.ask(Opcode.READ, node.ino, protocol.READ_IN.pack(node.ino, 0, 9, 0, 0, 0)) == (0, b"data")
 
 
 async def test_the_root_is_translated_both_ways(kernel: FakeKernel) -> None:

@@ -63,13 +63,14 @@ class ToyFilesystem:
         self.keep_cache = False
         self.cut_off = False
         self.lease_s = 0.0
+        self.renewal: asyncio.Future[None] | None = None
         self._hanging: list[asyncio.Future[None]] = []
 
     def attach_kernel(self, cache: KernelCache) -> None:
         self.kernel = cache
 
-    def check_lease(self) -> None:
-        pass
+    def check_lease(self) -> asyncio.Future[None] | None:
+        return self.renewal
 
     def lease_left_s(self) -> float:
         return self.lease_s

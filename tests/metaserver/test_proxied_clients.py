@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -16,7 +17,7 @@ from structlog.testing import capture_logs
 from test_proxies import Site
 from test_server_real_cluster import Node, grown
 
-from keelfs.client.session import cache_lease, dialer, placement
+from keelfs.client.session import cache_lease, dialer, placement, receiver
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
@@ -31,6 +32,7 @@ from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.lease_times import TRUSTED_S
 from keelfs.protos.report_pb2 import MountReport
 from tests.waiting import until
 
@@ -156,6 +158,51 @@ async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monke
         await until(lambda: str(meta.dialer.current) != proxy.listen, "another node")
 
 
+@contextlib.asynccontextmanager
+async def resting(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[MetaClient, list[Any]]]:
+    """A client whose lease rests and is over, and the renewals that its proxy keeps back from then on."""
+    monkeypatch.setattr(placement, "MANY", -1)
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        await look(meta)
+        await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
+        asked: list[Any] = []
+        renew, now_s = ProxiedSession.renew, cache_lease.lease_time() + TRUSTED_S
+        monkeypatch.setattr(ProxiedSession, "renew", lambda *both: not asked.append(partial(renew, *both)))
+        monkeypatch.setattr(receiver, "lease_time", lambda: now_s)
+        yield meta, asked
+
+
+@pytest.mark.parametrize("use", [look, lambda meta: meta.check_lease()])
+async def test_a_lease_that_rests_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
+    async with resting(site, monkeypatch) as (meta, asked):
+        resets: list[str] = []
+        meta.events.reset.subscribe(resets.append)
+        meta.receiver._tick()  # noqa: SLF001
+        assert not meta.receiver.lease.is_renewing
+        waiting = asyncio.ensure_future(use(meta))
+        await until(lambda: asked, "the renewal")
+        assert not waiting.done()
+        asked[0]()
+        await asyncio.wait_for(waiting, DEADLINE_S)
+        assert (resets, meta.check_lease()) == ([], None)
+
+
+async def test_a_wait_for_a_renewal_ends_with_the_stream_and_without_caches(site: Site, monkeypatch) -> None:
+    async with resting(site, monkeypatch) as (meta, _):
+        resets: list[str] = []
+        meta.events.reset.subscribe(resets.append)
+        waiting = meta.check_lease()
+        asyncio.get_running_loop().call_soon(meta.connector.reconnect, "a test")
+        await waiting
+        assert resets
+
+
+async def test_a_lease_that_is_needed_does_not_rest(site: Site, monkeypatch) -> None:
+    async with resting(site, monkeypatch) as (meta, _):
+        meta.events.needs_lease.subscribe(lambda: True)
+        assert (meta.check_lease(), meta.connected) == (None, False)
+
+
 async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", math.inf)
     monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", 1e-6)
@@ -185,6 +232,21 @@ async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_
         heard_s = session.heard_s
         await until(lambda: session.used and session.heard_s > heard_s, "a heartbeat")
         monkeypatch.undo()
+
+
+async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(placement, "MANY", -1)
+    proxy, other = site.followers
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
+        [session] = streams_at(proxy).all_sessions()
+        monkeypatch.setattr(ProxiedSession, "hear", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
+        monkeypatch.setattr(ClientStream, "connect", None)
+        session.stream.lease_ends_s = 0.0
+        async with site.leader.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.MemberRequest(name=other.name))
+        await until(lambda: meta.connector.reconnects, "the return on the same connection")
 
 
 @pytest.mark.parametrize("leads_next", [False, True])

@@ -168,6 +168,23 @@ async def test_a_change_is_answered_when_the_mounts_of_a_proxy_have_dropped_the_
     assert ino_of(await making) == ino_of(await reader.lookup(b"f"))
 
 
+async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
+    proxy = site.followers[0]
+    author, reader = await site.mount(site.leader), await site.mount(proxy)
+    await reader.lookup(b"f")
+    await reader.send(pb.ClientFrame(renew=True, rests=True))
+    await reader.until(lambda: reader.renewals)
+    sessions = proxy.server._leadership.proxy_state.streams.all_sessions()  # noqa: SLF001
+    [stream] = [one.stream for one in sessions if one.id == reader.attached.session]
+    stream.lease_ends_s, reader.frozen = 0.0, True
+    making = asyncio.create_task(author.create(b"f"))
+    await reader.until(lambda: reader.told("inval_entry"))
+    await reader.read(statfs=pb.StatFs(ino=reader.root))  # behind the proxy's acknowledgement, if it has sent one
+    assert site.unfinished
+    reader.thaw()
+    ino_of(await making)
+
+
 async def test_a_slow_mount_delays_only_the_changes_of_what_it_has_cached(site: Site) -> None:
     author, slow, quick = await site.mount(site.leader), *[await site.mount(site.followers[0]) for _ in range(2)]
     one, other = await author.mkdir(b"one"), await author.mkdir(b"other")

@@ -49,8 +49,9 @@ class MetaApi(Protocol):
         """Completes when all other mounts show the answered changes of this file's contents. None: they do. Do not wait while
         holding the file's lock or a page in the kernel: the other mount may be waiting for this one to drop its pages."""
 
-    def check_lease(self) -> None:
-        """Emit `reset` now if the lease on the caches has lapsed."""
+    def check_lease(self) -> Awaitable[None] | None:
+        """Emit `reset` now if the lease on the caches has lapsed. If it only rests, the caller must await the result before it
+        uses them. Callers that cannot wait answer `events.needs_lease`."""
 
     def lease_left_s(self) -> float:
         """For how long that lease lasts without a renewal."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Protocol, Self
 
 from keelfs.base.clock import Clock, LoopClock
@@ -52,7 +52,7 @@ class LeaseRouter(Protocol):
     """Answers the requests that exclusive leases cover, and sends the others on. lease/router.py implements it."""
 
     @property
-    def leased(self) -> Container[int]:
+    def leased(self) -> Collection[int]:
         """The inodes that the leases cover."""
 
     @property
@@ -123,6 +123,7 @@ class MetaClient:
         self.router = None if router is None else router(self)
         if self.router is not None:
             session.on_cancelled = self.router.cancelled
+            events.needs_lease.subscribe(self._has_leases)
             events.reset.subscribe(self.router.reset)
             events.session_ended.subscribe(self.router.session_ended)
             events.frame_delivered.subscribe(self.router.frame_delivered)
@@ -256,6 +257,9 @@ class MetaClient:
         attach.leases = attach.reserves_owners = self.router is not None
         attach.MergeFrom(self._options)
         return attach
+
+    def _has_leases(self) -> bool:
+        return self.router is not None and bool(self.router.leased)
 
     def _attached(self, attachment: Attachment) -> None:
         self.attachment = attachment

@@ -7,16 +7,18 @@
 - If a request waits for long, `Pulse` has the other nodes asked in parallel, and a node that leads replaces the current one.
   A leader that was frozen is deposed when it wakes; changes that it made all the same are recognized by their seq.
 - A proxy follows the leader by itself. The client leaves it when it grants no renewals.
+- Thousands of idle mounts would keep their proxies busy with renewals. So their leases rest (docs/internals/proxies.md).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from typing import Final
 
 from keelfs.base.clock import Clock, Timer
 from keelfs.base.log import get_logger
+from keelfs.client.session import placement
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.cache_lease import CacheLease, lease_time
 from keelfs.client.session.dialer import Dialer, Found, NotFound
@@ -31,7 +33,10 @@ from keelfs.protos import meta_pb2 as pb
 
 _LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
 _PIGGYBACK_FROM: Final = 1024  # sessions
-_RENEW: Final = pb.ClientFrame(renew=True).SerializeToString()
+_RENEW: Final = {rests: pb.ClientFrame(renew=True, rests=rests).SerializeToString() for rests in (False, True)}
+#: A lease that rests is still renewed after so long, to report and to check the node. Sooner if a request waits.
+_REST_S: Final = 14.0
+_REST_WAITING_S: Final = 4.0
 
 _log = get_logger(__name__)
 
@@ -57,11 +62,13 @@ class FrameReceiver:
         self._probe: asyncio.Task[None] | None = None
         self._tick_timer: Timer | None = None
         self._piggyback = b""  # a serialized ClientFrame, which becomes part of the next renewal
+        self._held: list[pb.ServerFrame] = []  # the first one has answers that arrived after a resting lease was over
+        self._renewal = asyncio.Event()  # one was granted, or the stream has ended; never stays set
 
     def begin_lease(self, found: Found) -> None:
         """Begin the lease of a stream that has just attached."""
         self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
-        self._tick_timer = self._tick_timer or self._clock.call_later(TICK_S, self._tick)
+        self._tick_in(TICK_S)
 
     def drop_lease(self) -> None:
         """The caller is about to reset the caches, and nothing fills them until the next stream."""
@@ -84,6 +91,8 @@ class FrameReceiver:
         finally:
             self.connected = False
             self._stream = None
+            self._held = []
+            self._end_waits()
             stream.mute()
             self._sender.stop()
             self._acknowledger.close()
@@ -108,12 +117,23 @@ class FrameReceiver:
 
     def frame(self, frame: pb.ServerFrame) -> None:
         lease, now_s = self.lease, lease_time()
-        if now_s >= lease.lapses_s:  # the frame may be old, too; its requests are sent again
-            self.check_lease()
+        if now_s >= lease.lapses_s and self._end_if_lapsed():  # the frame may be old, too; its requests are sent again
             return
-        self.time.observe(frame.now_ns)
         if frame.renewed:
             lease.renewed()
+            self._end_waits()
+        if not self._held and not (lease.rests and frame.responses):
+            self._deliver(frame, now_s)
+            return
+        self._held.append(frame)
+        if not self._must_wait(now_s):
+            held, self._held = self._held, []
+            for one in held:
+                self._deliver(one, now_s)
+
+    def _deliver(self, frame: pb.ServerFrame, now_s: float) -> None:
+        lease = self.lease
+        self.time.observe(frame.now_ns)
         notifications = frame.notifications
         expired = self._notify(notifications) if notifications else None
         responses = frame.responses
@@ -121,7 +141,7 @@ class FrameReceiver:
             self.answered += 1
             lease.used()
             if now_s >= lease.lapses_s:
-                self._loop.call_later(_LATE_S, self.check_lease)
+                self._loop.call_later(_LATE_S, self._end_if_lapsed)
             self._session.take(responses, now_s)
             self._sender.answered()
         if frame.notice:
@@ -156,16 +176,48 @@ class FrameReceiver:
 
     # the lease on the caches
 
-    def check_lease(self) -> None:
-        """If the lease has lapsed, end the stream and reset the caches before returning."""
-        if lease_time() < self.lease.lapses_s:
-            return
+    def check_lease(self) -> Awaitable[None] | None:
+        """See MetaApi."""
+        lease, now_s = self.lease, lease_time()
+        if lease.rests and self._must_wait(now_s):
+            return self._until_renewed()
+        if now_s >= lease.lapses_s:
+            self._end_if_lapsed()
+        return None
+
+    async def _until_renewed(self) -> None:
+        while self._must_wait(lease_time()):
+            await self._renewal.wait()
+        self._end_if_lapsed()
+
+    def _end_waits(self) -> None:
+        self._renewal.set()
+        self._renewal.clear()
+
+    def _must_wait(self, now_s: float) -> bool:
+        """The caches are about to be used. Renews the lease if that is due, and returns whether the use has to wait for it."""
+        if self.connected and self._renew():
+            self._tick_in(TICK_S)
+        return self.lease.is_over(now_s) and self._is_resting()
+
+    def _is_resting(self) -> bool:
+        return self.lease.rests and self._may_rest()
+
+    def _may_rest(self) -> bool:
+        is_crowd = self._dialer.is_proxied and self._dialer.placement.sessions > placement.MANY
+        return is_crowd and self.connected and not any(self._events.needs_lease.ask())
+
+    def _end_if_lapsed(self) -> bool:
+        """If the lease has lapsed and does not rest, end the stream, reset the caches, and return True."""
+        if lease_time() < self.lease.lapses_s or self._is_resting():
+            return False
         self.stop(StreamEnded(StreamEnd.LOST, "the lease on the caches was not renewed in time"))
         if self._stream is not None:
             self._stream.abort()
         self.connected = False
         # The lease stays lapsed until the connector has seen the end: callers may still cache answers that came before.
         self._events.reset.emit(LOST)
+        return True
 
     def lease_left_s(self) -> float:
         return self.lease.left_s()
@@ -178,20 +230,34 @@ class FrameReceiver:
         else:
             self._piggyback = frame.SerializeToString()
 
-    def _renew(self) -> None:
-        if self.lease.ask(lease_time()):
-            self._sender.write(_RENEW + self._piggyback)
-            self._piggyback = b""
+    def _renew(self) -> bool:
+        """Returns whether a renewal was due."""
+        if not self.lease.ask(lease_time()):
+            return False
+        self.lease.rests = self._may_rest()
+        self._sender.write(_RENEW[self.lease.rests] + self._piggyback)
+        self._piggyback = b""
+        return True
 
     # a stream that may be dead
 
+    def _tick_in(self, delay_s: float) -> None:
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+        self._tick_timer = self._clock.call_later(delay_s, self._tick)
+
     def _tick(self) -> None:
         """Renew the lease, and check whether the server still answers."""
-        self._tick_timer = self._clock.call_later(TICK_S, self._tick)
+        if self._is_resting() and (overdue_s := self.lease.overdue_s(lease_time())) >= 0:
+            rest_s = (_REST_WAITING_S if self._session.unanswered else _REST_S) - overdue_s
+            if rest_s > TICK_S:
+                self._tick_in(rest_s)
+                return
+        self._tick_in(TICK_S)
         stream = self._stream
         if stream is None:
             return
-        self.check_lease()
+        self._end_if_lapsed()
         if self._dialer.is_proxied and self.lease.is_refused(lease_time()):
             self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
