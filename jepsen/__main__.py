@@ -23,7 +23,7 @@ from jepsen.defects import DEFECTS
 from jepsen.errors import HarnessError
 from jepsen.judge import PASS, UNDECIDED, VIOLATION, judge
 from jepsen.nemeses import NEMESES
-from jepsen.run import ALL_NODES, HISTORY, Plan, run, why_not
+from jepsen.run import ALL_NODES, CROWD, HISTORY, LEADER, Plan, run, why_not
 from jepsen.summary import summarize
 from jepsen.workloads import WORKLOADS
 from keelfs.base.errors import ClientError
@@ -48,7 +48,9 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     one.add_argument("--seconds", type=float, default=usual.seconds, help="how long programs work")
     one.add_argument("--nodes", type=int, choices=(1, 3, 5), default=usual.nodes)
     one.add_argument("--clients", type=int, default=usual.clients, help="mounts; default: 2, for coherence 3 or 4")
-    one.add_argument("--mounts-at", choices=(ALL_NODES, "leader"), default=usual.mounts_at, help="which nodes serve the mounts")
+    one.add_argument(
+        "--mounts-at", choices=(ALL_NODES, CROWD, LEADER), default=usual.mounts_at, help="which nodes serve the mounts"
+    )
     one.add_argument("--subdir", default="", help="give each mount its own name, with a grant for only this directory")
     one.add_argument("--processes", type=int, default=usual.processes, help="on each mount")
     one.add_argument("--pause-ms", type=float, default=usual.pause_ms, help="between two operations of a process, on average")

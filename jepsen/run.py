@@ -39,6 +39,8 @@ from keelfs.protos.lease_times import CLOCK_RATE_MAX
 
 HISTORY: Final = "history.jsonl"
 ALL_NODES: Final = "all"
+CROWD: Final = "crowd"  # all nodes, and the mounts act as if they were thousands (crowd.py)
+LEADER: Final = "leader"
 _FOLDER: Final = "jepsen"
 _QUIET_S: Final = (1.0, 3.0)  # between two faults
 _CALM_S: Final = 2.0  # before the first fault: what is normal
@@ -56,7 +58,7 @@ class Plan:
     seconds: float = 30.0
     nodes: int = 3
     clients: int = 0  # 0: the workload and the seed decide
-    mounts_at: str = ALL_NODES  # or "leader"
+    mounts_at: str = ALL_NODES
     processes: int = 3  # on each client
     pause_ms: float = 5.0  # of a process between two operations, on average
     defect: str = ""  # of all nodes, or of all mounts: defects.py
@@ -108,7 +110,7 @@ def hosts(plan: Plan) -> Hosts:
     # The first node leads at the start, so the first mount prefers another one.
     turns = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
     # A proxy would delay a writer's answer until a mirror has the change anyway.
-    spreads = plan.mounts_at == ALL_NODES and plan.nodes > 1 and not any(consistency)
+    spreads = plan.mounts_at != LEADER and plan.nodes > 1 and not any(consistency)
     return Hosts(
         nodes=nodes,
         clients=tuple(f"client{number}" for number in range(len(consistency))),
@@ -180,7 +182,9 @@ def _in_hub(lab: network.Lab) -> Iterator[None]:
 
 def _module(plan: Plan) -> tuple[str, ...]:
     """What runs as `keelfs`."""
-    return ("-m", "jepsen.defects", plan.defect) if plan.defect else KEELFS
+    if plan.defect:
+        return "-m", "jepsen.defects", plan.defect
+    return ("-m", "jepsen.crowd") if plan.mounts_at == CROWD else KEELFS
 
 
 def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]) -> None:

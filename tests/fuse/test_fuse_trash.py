@@ -108,7 +108,7 @@ def test_users_see_take_back_and_remove_their_own(mounts: tuple[Path, Path]) -> 
         assert kept.read_text() == "old"
         kept.rename(top / "mine.old")
         (top / "mine").unlink()
-        (removed,) = place.iterdir()
+        (removed,) = wait_for(lambda: list(place.iterdir()), "the write-back, if the mount has a lease by now")
         removed.unlink()
         return [str(place), *os.listdir(place)]
 
