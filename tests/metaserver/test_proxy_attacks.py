@@ -267,7 +267,9 @@ async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: 
 async def test_a_mount_that_does_not_read_keeps_no_other_from_attaching_again() -> None:
     """Its stream has ended, but stays until the connection is cut."""
     streams = [Outbox(), Outbox()]
-    sessions = SimpleNamespace(_returning={at: SimpleNamespace(stream=one) for at, one in enumerate(streams)}, _local=())
+    sessions = SimpleNamespace(
+        _attaching=0, _returning={at: SimpleNamespace(stream=one) for at, one in enumerate(streams)}, _local=()
+    )
     for _ in streams:
         await proxied_sessions.ProxiedSessions._return(sessions, 1)
     assert all(one.ending for one in streams)
