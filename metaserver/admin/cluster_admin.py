@@ -212,4 +212,5 @@ class ClusterAdmin(AdminPortService):
                 _log.info("a state image was saved", index=image.index, bytes=sent)
             finally:
                 if not saving.cancel() and not saving.cancelled() and saving.exception() is None:
-                    await asyncio.to_thread(saving.result().file.close)  # freeing a large file takes seconds
+                    # Freeing a large file takes seconds. Nothing awaits that, so no cancellation can skip it.
+                    asyncio.get_running_loop().run_in_executor(None, saving.result().file.close)

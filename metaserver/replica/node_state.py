@@ -70,7 +70,7 @@ class NodeState:
     async def save(self) -> SavedImage:
         """Save a state image. Raises OSError, StoreError."""
         path = await self._cluster.save_image() if self._cluster is not None else await self._save_alone()
-        return await asyncio.to_thread(self._take, path)
+        return self._take(path)  # not in a thread: after a cancellation, nobody would close the file
 
     def saved_bytes(self) -> int:
         """How much a running `save` has written; 0 if that is not known. Blocks."""

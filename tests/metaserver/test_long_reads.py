@@ -15,7 +15,7 @@ from keelfs.core import entry as e
 from keelfs.core import paging
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.admin import cluster_admin, dumps
-from keelfs.metaserver.replica import applier, slices_in_use
+from keelfs.metaserver.replica import applier, node_state, slices_in_use
 from keelfs.metaserver.store import spool
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.lmdb_store import LmdbStore
@@ -103,3 +103,21 @@ async def test_a_node_shows_how_much_of_an_image_it_has_saved(tmp_path, monkeypa
             if saved >= 1 << 20:
                 shown.set()
         assert 1 << 20 <= saved <= sent == piece.size
+
+
+async def test_a_cancelled_save_leaves_no_image_open(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread opened the image, and nobody took it from there."""
+    loop, files, saved = asyncio.get_running_loop(), [], node_state.SavedImage
+
+    def cancelling(file, index):
+        files.append(file)
+        loop.call_soon_threadsafe(call.cancel)
+        for task in asyncio.all_tasks(loop):
+            if task.get_coro().__qualname__ == "NodeState.save":
+                loop.call_soon_threadsafe(task.cancel)
+        return saved(file, index)
+
+    monkeypatch.setattr(node_state, "SavedImage", cancelling)
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        call = stub.SaveImage(admin_pb2.SaveImageRequest())
+        await until(lambda: files and files[0].closed)
