@@ -1,7 +1,8 @@
 """`python -m bench.maintenance`: verification, backup, dump, gc and fsck of one large node. Needs root, for cgroups.
 
 The server and the tools share a page cache of a quarter of the state. Meanwhile a client looks up cached names. A tenth of the
-files have an object, and the others are empty. Exit code 1: fsck took more than 2 GiB, or a p99 was above three idle ones.
+files have an object, and the others are empty. The commands run with `nice`, as docs/operations/long-work.md advises on a
+node's own machine. Exit code 1: fsck took more than 2 GiB, or a p99 was above three idle ones.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ def _rows(home: Path, files: int, tools: Sequence[str], enter: Callable[[], None
         def run(name: str) -> Row:
             arguments, is_right = TOOLS[name]
             words = [word.format(url=f"keel://{address}/big", home=home) for word in arguments.split()]
-            command, sizes = [sys.executable, "-m", "keelfs", *words, "--admin", admin], [0]
+            command, sizes = ["nice", "-n", "19", sys.executable, "-m", "keelfs", *words, "--admin", admin], [0]
             began_s, cpu_s, server_cpu_s = time.monotonic(), processes.children_cpu_s(), processes.cpu_s([pid])
             with open(home / "said", "wb") as out:
                 environment = os.environ | {"TMPDIR": str(home)}

@@ -6,14 +6,17 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 from bench.programs import BenchError
-from keelfs.admin.node import local_plan
+from keelfs.admin.node import joining, local_plan
+from keelfs.admin.node.processes import stop_child
 from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
+from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
@@ -89,11 +92,14 @@ class OneNode:
 
 
 class ClusterNodes:
-    """What `keelfs up --nodes COUNT` runs, on a fresh directory: voters on loopback, mutual TLS everywhere."""
+    """What `keelfs up --nodes COUNT` runs, on a fresh directory: voters on loopback, mutual TLS everywhere. `learners`
+    join them."""
 
-    def __init__(self, home: Path, count: int) -> None:
+    def __init__(self, home: Path, count: int, learners: int = 0) -> None:
         self.name = f"keelfs{count}"
         self._count = count
+        self._learners = learners
+        self._children = ExitStack()
         self._home = home / self.name
         self._cluster: Supervisor | None = None
         self._plan: local_plan.LocalPlan | None = None
@@ -101,45 +107,53 @@ class ClusterNodes:
 
     def start(self) -> None:
         try:
-            self._plan = local_plan.make_cluster(self._home, self._count)
-            self._cluster = Supervisor(self._plan, None, lambda line: print(line, file=sys.stderr))
+            self._plan = plan = local_plan.make_cluster(self._home, self._count + self._learners)
+            local_plan.prepare(plan)
+            voters = replace(plan, nodes=plan.nodes[: self._count])
+            self._cluster = Supervisor(voters, None, lambda line: print(line, file=sys.stderr))
             self._cluster.start()
+            with self._cluster.admin() as client:
+                for node in plan.nodes[self._count :]:
+                    joining.add(client, plan.data(node), plan.settings(node))
+                    self._children.callback(stop_child, spawn(["server", "--data", str(plan.data(node))], plan.log(node)))
         except ClientError as error:
             raise BenchError(str(error)) from error
         self.tls = self._plan.client_tls
 
     def stop(self) -> None:
+        self._children.close()
         cluster, self._cluster = self._cluster, None
         if cluster is not None:
             cluster.stop()
         shutil.rmtree(self._home, ignore_errors=True)
 
     def address(self) -> str:
-        return next(node.listen for node in self._found().nodes if node.name == self._leader())
+        return next(node.listen for node in self.plan.nodes if node.name == self._leader())
 
     def addresses(self) -> dict[str, str]:
         """Where the nodes serve clients, by the roles of `pids`."""
         leader = self._leader()
-        return {LEADER if node.name == leader else node.name: node.listen for node in self._found().nodes}
+        return {LEADER if node.name == leader else node.name: node.listen for node in self.plan.nodes}
 
     def pids(self) -> dict[str, int]:
-        plan, leader = self._found(), self._leader()
+        plan, leader = self.plan, self._leader()
         return {LEADER if name == leader else name: pid for name, pid in local_plan.running(plan).items()}
 
     def peer_ports(self) -> list[int]:
-        return [parse_address(node.peer).port for node in self._found().nodes]
+        return [parse_address(node.peer).port for node in self.plan.nodes]
 
     def admin(self) -> AdminClient:
         leader = self._leader()
-        return AdminClient([node.admin for node in self._found().nodes if node.name == leader], tls=self.tls)
+        return AdminClient([node.admin for node in self.plan.nodes if node.name == leader], tls=self.tls)
 
-    def _found(self) -> local_plan.LocalPlan:
+    @property
+    def plan(self) -> local_plan.LocalPlan:
         assert self._plan is not None
         return self._plan
 
     def _leader(self) -> str:
         try:
-            with closing(AdminClient(self._found().admin_addresses, tls=self.tls)) as client:
+            with closing(AdminClient(self.plan.admin_addresses, tls=self.tls)) as client:
                 leader = client.members().leader
         except ClientError as error:
             raise BenchError(str(error)) from error

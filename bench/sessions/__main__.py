@@ -25,12 +25,12 @@ from bench import load, processes, programs
 from bench.nodes import LEADER, ClusterNodes, make_volume
 from bench.programs import BenchError
 from bench.recording import record
+from bench.sessions import handshake
 from bench.sessions.crowd import DIRECTORY, Crowd
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.placement import MANY
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
@@ -38,11 +38,11 @@ from keelfs.protos.lease_times import LEASE_S
 from keelfs.tls.certificates import make_client
 
 VOLUME, CLASS, CLAIM = "jobs", "storage-class", "claim"
+VOTERS: Final = 5  # two nodes are killed
 IDLE_SHARE: Final = 0.05
 LISTING_S: Final = 60.0
 PAUSE_S: Final = 3.0
 MOVE_S: Final = 15.0
-_SPREAD_S: Final = 120.0  # for all mounts to leave the leader
 _RETURN_S: Final = 30.0  # after a failover, until all mounts have attached again
 _PHASES: Final = (
     "| phase | wall time | CPU of the leader | of the other nodes | of the mounts | longest call on the real mount |"
@@ -136,9 +136,6 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     crowd.ask("reconnects")  # the tokens are signed
     with run.phase("attach"):
         run.expect("sessions", crowd.ask("attach", "idle"), count)
-    leader, until_s = run.nodes.address(), time.monotonic() + _SPREAD_S
-    while count > MANY and crowd.ask("choose", leader) and time.monotonic() < until_s:
-        time.sleep(1)
     reconnects = crowd.ask("reconnects")
     with run.phase("idle") as idle, run.worker.turn:
         time.sleep(options.idle)
@@ -163,6 +160,9 @@ def _fail(run: Run, mount: Path) -> None:
         os.kill(run.pids[victim], signal.SIGKILL)
         crowd.ask("request")
     run.goal(f"a follower is killed: its {moved:,} mounts are served again after", move.wall_s, MOVE_S, " s")
+    client_s, server_s = handshake.cpu_s(run.nodes.plan.certs, victim)
+    what = f"their TLS handshakes alone, in one process: {client_s * 1000:.1f} ms each, and {server_s * 1000:.1f} at a node"
+    run.goals.append(f"| {what} | {moved * client_s:.1f} s | |")
     time.sleep(2 * LEASE_S)
     with run.phase("the leader is killed") as failover:
         os.kill(run.pids[LEADER], signal.SIGKILL)
@@ -178,7 +178,7 @@ def _fail(run: Run, mount: Path) -> None:
 
 
 def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -> Run:
-    nodes = ClusterNodes(home, options.nodes)
+    nodes = ClusterNodes(home, VOTERS, options.learners)
     stack.callback(nodes.stop)
     nodes.start()
     assert nodes.tls is not None
@@ -205,9 +205,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.sessions", description=__doc__)
     parser.add_argument("--sessions", type=int, default=10_000)
     parser.add_argument("--files", type=int, default=10_000, help="in the directory that all list")
-    parser.add_argument("--nodes", type=int, default=5, help="at least 5, because two are killed")
+    parser.add_argument("--learners", type=int, default=0, help=f"beside {VOTERS} voters")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds of only renewals, reports and polls")
-    parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
+    parser.add_argument("--record", nargs="?", const="sessions", metavar="MARKER", help="write into docs/benchmarks.md")
     options = parser.parse_args()
     try:
         with tempfile.TemporaryDirectory(prefix="keelfs-sessions-") as home, contextlib.ExitStack() as stack:
@@ -215,11 +215,12 @@ def main() -> int:
     except (BenchError, ClientError) as error:
         print(error, file=sys.stderr)
         return 1
-    setup = f"{options.sessions:,} mounts, {options.nodes} nodes, {os.cpu_count()} cores for all, {ssl.OPENSSL_VERSION}."
+    nodes = f"{VOTERS} voters, {options.learners or 'no'} learners"
+    setup = f"{options.sessions:,} mounts, {nodes}, {os.cpu_count()} cores for all, {ssl.OPENSSL_VERSION}."
     verdict = f"Missed: {'; '.join(run.missed)}." if run.missed else "All goals are met, and no mount has lost anything."
     print("", *run.goals, "", setup, verdict, sep="\n")
     if options.record:
-        record("sessions", "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
+        record(options.record, "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
     return int(bool(run.missed))
 
 

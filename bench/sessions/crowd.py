@@ -38,7 +38,7 @@ from keelfs.tls.certificates import load_certificates
 
 DIRECTORY: Final = b"data"
 _TOKEN_S: Final = 3600
-_STARTING: Final = 8  # with more, this process would be so late that its clients try several nodes at once
+_STARTING: Final = 64
 
 
 class Crowd:

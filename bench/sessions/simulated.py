@@ -22,6 +22,7 @@ from keelfs.client.files.listings import page_request
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.placement import AUTO
+from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.statistics.reports import INTERVAL_S
 from keelfs.client.volume_url import VolumeUrl
@@ -30,6 +31,8 @@ from keelfs.protos import packed_entries
 from keelfs.protos.report_pb2 import MountReport
 
 _LOADS: Final = 4
+#: These mounts wait for each other's handshakes. They must not take that for a dead node, and try the next one.
+_TIMEOUTS: Final = Timeouts(stagger_s=2.0)
 
 
 @functools.lru_cache(maxsize=256)
@@ -55,7 +58,8 @@ class SimulatedMount:
 
     @classmethod
     async def connect(cls, url: VolumeUrl, name: str, *, access: Access, clock: SharedTime) -> SimulatedMount:
-        meta = await MetaClient.connect(url, name, access=access, options=pb.Attach(leases=True), node=AUTO, clock=clock)
+        options = pb.Attach(leases=True)
+        meta = await MetaClient.connect(url, name, access=access, options=options, node=AUTO, clock=clock, timeouts=_TIMEOUTS)
         return cls(meta, clock)
 
     def begin(self, number: int, *, is_slow: bool, is_idle: bool) -> None:

@@ -143,6 +143,8 @@ class _Downlink:
     def closed(self) -> None:
         self._leader.links.discard(self._link)
         for channel in tuple(self._channels.values()):
+            if channel.session is not None:  # its last heartbeat may be old, and thousands have to find another node now
+                self._leader.sessions.heard(channel.session)
             channel.close()
         for watcher in (*self._watchers.values(), *self._of_volumes.values()):
             asyncio.get_running_loop().call_later(max(self._lease_ends_s - self._clock(), 0), self._forget, watcher)
@@ -165,9 +167,8 @@ class _Downlink:
             channel.close()
 
     def alive(self, item: link_pb2.LinkItem) -> None:
-        for channel in filter(None, map(self._channels.get, item.alive.numbers)):
-            if channel.session is not None:
-                self._leader.sessions.spoke(channel.session)
+        for session in filter(None, map(self._leader.sessions.get, item.alive.numbers)):
+            self._leader.sessions.spoke(session)
 
     # --- the link's lease ---
 

@@ -70,6 +70,7 @@ class Link(asyncio.Protocol):
         self._end: LinkEnd | None = None
         self._unsent = link_pb2.LinkFrame()
         self._unsent_bytes = 0
+        self._flush_due = False
 
     @classmethod
     async def connect(cls, address: str, tls: ssl.SSLContext | None, on_fatal: Callable[[BaseException], None]) -> Link:
@@ -92,11 +93,13 @@ class Link(asyncio.Protocol):
     def start(self, end: LinkEnd) -> None:
         self._end = end
 
-    def send(self, **item: Any) -> None:
-        """Queue a LinkItem with these fields. It is dropped if the link is closed."""
+    def send(self, *, can_wait: bool = False, **item: Any) -> None:
+        """Queue a LinkItem with these fields. It is dropped if the link is closed. `can_wait`: it travels with the next item
+        that cannot, because each frame wakes the other node."""
         if not self.is_open:
             return
-        if not self._unsent.items:
+        if not (self._flush_due or can_wait):
+            self._flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
         self._unsent_bytes += self._unsent.items.add(**item).ByteSize()
         if self._unsent_bytes >= _FRAME_BYTES_AIM:
@@ -125,6 +128,7 @@ class Link(asyncio.Protocol):
             self.waiting.popleft().send_next()
 
     def _flush(self) -> None:
+        self._flush_due = False
         if self._unsent.items:
             self._write()
         if self.is_open and self._transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
@@ -179,11 +183,11 @@ class Outlet:
         self._lane = lane
         self._frames: deque[bytes] = deque()
 
-    def send(self, *frames: bytes) -> None:
+    def send(self, *frames: bytes, can_wait: bool = False) -> None:
         link, held_bytes = self._link, 0
         for raw in frames:
             if link.is_free:
-                link.send(id=self._channel, frame=raw)
+                link.send(id=self._channel, frame=raw, can_wait=can_wait)
                 continue
             if not self._frames:
                 link.waiting.append(self)

@@ -94,13 +94,9 @@ class Channel:
         while self._early:
             session.frame(self._early.pop(0))
 
-    def send(self, frame: meta_pb2.ClientFrame) -> None:
+    def send(self, frame: meta_pb2.ClientFrame, *, can_wait: bool) -> None:
         assert self._outlet is not None
-        self._outlet.send(frame.SerializeToString())
-
-    def keep_alive(self) -> None:
-        if self.uplink.link.is_open:
-            self.uplink.alive.add(self._number)
+        self._outlet.send(frame.SerializeToString(), can_wait=can_wait)
 
     def close(self) -> None:
         self._opening = None
@@ -178,8 +174,6 @@ class ProxiedSession:
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
         proxy, now_s = self._proxy, self.session.heard_s
-        if frame.renew and self.stream is not None:
-            self.stream.rests = frame.rests
         if frame.holds_follow and frame.heard and self.stream is not None:
             proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.heard))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
@@ -187,13 +181,12 @@ class ProxiedSession:
             if self._gist != before_gist or frame.detach or now_s >= self._reported_s + proxy.count() / _IDLE_REPORTS_PER_S:
                 self._report = frame.report
         if self._report and now_s >= self._reported_s + min(proxy.count() / _REPORTS_PER_S, self._heartbeat_s):
-            self._send(meta_pb2.ClientFrame(report=self._report))
-        elif now_s >= self._heartbeat_due_s:
+            self._send(meta_pb2.ClientFrame(report=self._report), can_wait=True)
+        if now_s >= self._heartbeat_due_s and (uplink := proxy.link.get()) is not None:
             self._heartbeat_due_s = now_s + self._heartbeat_s
+            uplink.alive.add(self.session.id)  # also while it is cut off: its turn to attach again may be minutes away
             if self.session.acked_seq != self._acked_seq:
-                self._send(meta_pb2.ClientFrame())
-            elif self._channel is not None:
-                self._channel.keep_alive()
+                self._send(meta_pb2.ClientFrame(), can_wait=True)
 
     def renew(self, stream: Stream) -> bool:
         if stream.snapshot:
@@ -254,13 +247,12 @@ class ProxiedSession:
         if kind == "lookup" and (stream.guard is None or stream.guard.allows(request, kind)):
             self._proxy.interest.watch(stream, request.lookup.parent)
 
-    def _send(self, frame: meta_pb2.ClientFrame) -> None:
+    def _send(self, frame: meta_pb2.ClientFrame, *, can_wait: bool = False) -> None:
         self._acked_seq = frame.acked_seq = self.session.acked_seq
-        self._heartbeat_due_s = self.session.heard_s + self._heartbeat_s
         if frame.report:
             self._report, self._reported_s = b"", self.session.heard_s
         if self._channel is not None:
-            self._channel.send(frame)
+            self._channel.send(frame, can_wait=can_wait)
 
     # --- from the leader ---
 

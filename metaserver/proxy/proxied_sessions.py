@@ -59,9 +59,8 @@ _log = get_logger(__name__)
 ALONE_S: Final = 3600.0
 _LOOK_S: Final = 0.05
 _GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for which the leader asks a majority
-#: After a failover, the mounts that wait for nothing attach again within this part of their time to live.
-_RETURN_PART: Final = 1 / 3
-_RETURNS_PER_S_MIN: Final = 20
+#: After a failover, the mounts that wait for nothing attach again at this pace. A rush would delay those that do wait.
+_RETURNS_PER_S: Final = 32
 _RETURNS_MAX: Final = 32  # at once, with the attaches that wait for the leader. So a busy cluster takes longer
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
 _RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
@@ -228,7 +227,6 @@ class ProxiedSessions:
                 uplink.confirm(lambda item: self._on_linked(uplink) if item is not None else None)
 
         uplink.confirm(caught_up)
-        per_s = max(len(self._sessions) / (self._local.ttl_s * _RETURN_PART), _RETURNS_PER_S_MIN)
         returned_s = covered_until_s = clock()
         while uplink.is_trusted() and self._leader() in (leader, None):
             uplink.renew_if_due()
@@ -241,8 +239,8 @@ class ProxiedSessions:
             elif volumes and clock() >= covered_until_s:
                 volumes.clear()
                 uplink.link.send(watch_volumes=link_pb2.Numbers())
-            if is_linked and (count := int((clock() - returned_s) * per_s)):
-                returned_s += count / per_s
+            if is_linked and (count := int((clock() - returned_s) * _RETURNS_PER_S)):
+                returned_s += count / _RETURNS_PER_S
                 await self._return(count)
             await asyncio.sleep(_LOOK_S)
 

@@ -49,7 +49,7 @@ class Uplink:
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
         #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.
         self.shared: Final[dict[int, int]] = {}
-        self.alive: Final[set[int]] = set()  # channels whose heartbeats travel with the next renewal
+        self.alive: Final[set[int]] = set()  # sessions whose heartbeats travel with the next renewal
         self._store = resources.store
         self._clock = resources.clock
         self._awaited = awaited

@@ -39,8 +39,11 @@ from keelfs.protos.meta_pb2 import End
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64
 ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
+#: Up to this size, resumes may exceed that. After a node's death, thousands arrive at once through the other nodes, and each
+#: refusal would cost another TLS handshake.
+_RETURN_BYTES_MAX: Final = 32 << 10
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
-_GATHER_S: Final = 0.1  # in the rush after a failover, the attaches of so long share one round of messages between the nodes
+_GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entry and one round of messages between the nodes
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
 _DECODES: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.decodes`
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
@@ -80,7 +83,7 @@ class Attachments:
         if len(attach.subdir) > wire.PATH_BYTES_MAX:
             raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
         if self.barrier is not None:
-            if self.sessions.is_rush:
+            if self.sessions.is_crowd:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
             await self.barrier.reached()
         connected = caller
@@ -108,8 +111,9 @@ class Attachments:
         self.budgets.set_admin(caller, any(one.role is Role.ADMIN for one in policy.grants(caller)))
         budget = self.budgets.of(caller)
         most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
+        is_return = bool(attach.session) and attach.ByteSize() <= _RETURN_BYTES_MAX
         if most and not (
-            budget.has_room(lambda one: one.attaching, ATTACHING_MAX)
+            (is_return or budget.has_room(lambda one: one.attaching, ATTACHING_MAX))
             and budget.has_room(lambda one: one.attaching + len(one.streams), 2 * most + SPARE_STREAMS)
         ):
             raise AttachRefused(_TOO_OFTEN)

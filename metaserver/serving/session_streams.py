@@ -119,6 +119,7 @@ class SessionStreams:
         self._tasks = BackgroundTasks()
         self._closed: Ending | None = None
         self._told_addresses, self._told_sessions = tuple(resources.addresses()), 0
+        self._cluster_sessions = 0  # as of the last attach
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -202,11 +203,11 @@ class SessionStreams:
 
     async def review_sessions(self) -> None:
         """Check all sessions against their grants, again and again. Thousands take turns, but expiry does not wait.
-        A proxy checks its own mounts, and ends their streams."""
+        A proxy checks its own mounts, and ends their streams. All nodes together check REVIEWS_PER_TURN at a time."""
         for turn in itertools.count():
             await asyncio.sleep(REVIEW_S)
-            every = [one for one in self.all_sessions() if one.stream is None or one.stream.watcher is None]
-            turns, now_s = 1 + len(every) // REVIEWS_PER_TURN, self._resources.policy.clock()
+            every = [*self._sessions.unproxied(), *(one.session for one in self._forwarded.values())]
+            turns, now_s = 1 + max(len(every), self._cluster_sessions) // REVIEWS_PER_TURN, self._resources.policy.clock()
             due = every[turn % turns :: turns]
             if turns > 1:
                 due += [one for one in every if one.permit is not None and one.permit.expires_s <= now_s]
@@ -488,6 +489,7 @@ class SessionStreams:
         attached.leader = self._resources.proxied_leader()
         if forwarded is not None:
             forwarded.amend(attached)
+        self._cluster_sessions = attached.sessions
         self._reservations.drop_session(session.id)
         stream.cut()
         self._budgets.join(stream.budget, stream)
@@ -511,6 +513,7 @@ class SessionStreams:
         if frame.leaves:
             stream.end(GONE)
         if frame.renew:
+            stream.rests = frame.rests
             self._renew(stream)
         if (acked_seq := frame.acked_seq) > session.acked_seq:
             session.acked_seq = acked_seq

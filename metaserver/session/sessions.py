@@ -54,7 +54,7 @@ IDLE_S: Final = 10.0  # of silence, after which a session without a stream may b
 #: A new leader's sessions live longer by RETURN_S for each one that is back, until none has come for RETURNING_S.
 RETURN_S: Final = 0.02
 RETURNING_S: Final = 15.0
-CROWD: Final = 1024  # sessions that are still to come back
+CROWD: Final = 1024  # sessions
 
 
 class AttachRefused(MetaserverError):
@@ -153,6 +153,7 @@ class Sessions:
         self.sessions_max = sessions_max
         self._make_secret = make_secret
         self._live: dict[int, LiveSession] = {}
+        self._proxied: set[int] = set()  # those whose stream comes through a proxy
         self._is_needed = is_needed
         self._by_secret: dict[bytes, int] = {}  # by its random part
         self._opening: dict[bytes, asyncio.Future[None]] = {}
@@ -183,6 +184,14 @@ class Sessions:
 
     def __len__(self) -> int:
         return len(self._live)
+
+    def unproxied(self) -> list[LiveSession]:
+        """The sessions that no proxy serves. It does not visit the others, of which there may be thousands."""
+        return [self._live[number] for number in self._live.keys() - self._proxied]
+
+    @property
+    def is_crowd(self) -> bool:
+        return len(self._live) > CROWD
 
     @property
     def is_rush(self) -> bool:
@@ -373,6 +382,7 @@ class Sessions:
         if session.stream is not None:
             session.stream.end(REPLACED)
         session.stream = stream
+        (self._proxied.discard if stream.watcher is None else self._proxied.add)(session.id)
         self.heard(session)
         if session.awaited:
             self._returned, self._returned_s = self._returned + 1, session.heard_s
@@ -382,6 +392,7 @@ class Sessions:
         """Note that `stream` is gone. The session continues until it expires."""
         if session.stream is stream:
             session.stream = None
+            self._proxied.discard(session.id)
 
     async def close(self, session: LiveSession, *, expired: bool) -> None:
         """End a session through the log. Raises ReplicationError, in which case the session is still open."""
@@ -469,6 +480,7 @@ class Sessions:
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
         self._live.pop(session.id, None)
+        self._proxied.discard(session.id)
         self._by_secret.pop(lease_period.random_part(session.secret), None)
         if session.stream is not None:
             if expired:

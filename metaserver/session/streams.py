@@ -97,7 +97,7 @@ class Stream(Outbox):
         self.proxy = ""  # the name of that node
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
-        self.rests = False  # the client of this proxy lets its lease lapse, and goes on acknowledging
+        self.rests = False  # the client lets its lease lapse, and goes on acknowledging
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.snapshot = 0  # the number of the snapshot that the session's root is in

@@ -24,6 +24,10 @@ def shares(sessions: int, *, is_snapshot: bool = False) -> list[int]:
     return [round(firsts[node] / 100) for node in NODES[:4]]
 
 
+def test_a_larger_crowd_makes_no_more_moves_a_second() -> None:
+    assert [count / placed(1, count).slowdown for count in (FEW, MANY, 10 * MANY)] == [FEW, MANY, MANY]
+
+
 def test_few_mounts_stay_at_the_leader_more_spread_and_many_avoid_it() -> None:
     assert not placed(1, FEW).takes_any_node
     assert placed(1, FEW).better(NODES[1], is_proxied=True) == [NODES[0]]

@@ -22,7 +22,7 @@ from keelfs.core import reads
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port import client_port, descriptors, listener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.serving import listing_pages, session_streams
+from keelfs.metaserver.serving import attachments, listing_pages, session_streams
 from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -217,6 +217,18 @@ async def test_no_session_expires_while_others_are_still_returning(tmp_path: Pat
         monkeypatch.setattr(sessions, "RETURNING_S", 0)
         await table.sweep()
         await until(lambda: table.get(second.session) is None)
+
+
+async def test_only_new_sessions_and_large_resumes_count_as_too_many_attaches(tmp_path: Path, monkeypatch) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        first = (await site.mounted("a")).attached
+        monkeypatch.setattr(attachments, "ATTACHING_MAX", 0)
+        resume = partial(site.client("a").peer, session=first.session, secret=first.secret)
+        assert (await resume()).attached.resumed
+        for attach in (site.client("a").peer, partial(resume, open_inodes=range(1, 5000))):
+            with pytest.raises(Disconnected, match="too often"):
+                await attach()
 
 
 async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:

@@ -226,12 +226,62 @@ async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, mo
 
 async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_leader(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
-    monkeypatch.setattr(ProxiedSession, "_send", lambda self, frame: None)
+    monkeypatch.setattr(ProxiedSession, "_send", Mock())
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         session = site.leader.server.leader_state.sessions.get(meta.session_id)
         heard_s = session.heard_s
         await until(lambda: session.used and session.heard_s > heard_s, "a heartbeat")
         monkeypatch.undo()
+
+
+async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_failover(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    proxy, other = site.followers
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        [proxied] = streams_at(proxy)._forwarded.values()  # noqa: SLF001
+        await until(lambda: not proxied.needs_leader, "the first renewal")
+        async with site.leader.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.MemberRequest(name=other.name))
+        session = (await until(lambda: other.server.leader_state, "the new leader")).sessions.get(meta.session_id)
+        session.heard_s = heard_s = session.heard_s - 1
+        await until(lambda: session.heard_s > heard_s, "a heartbeat")
+        assert session.awaited
+
+
+async def test_the_mounts_of_a_dead_proxy_get_a_whole_time_to_live(site: Site) -> None:
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        state = site.leader.server.leader_state
+        session = state.sessions.get(meta.session_id)
+        assert session not in state.sessions.unproxied()
+        session.heard_s -= state.sessions.ttl_s
+        for link in tuple(state.downlinks.links):
+            link.close()
+        assert state.sessions.silent_s(session) < state.sessions.ttl_s
+        assert session in state.sessions.unproxied()
+
+
+async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(site: Site, monkeypatch) -> None:
+    """A new leader has been a proxy, and keeps thousands of mounts for minutes."""
+    monkeypatch.setattr(placement, "MANY", -1)
+    async with client(site, site.leader, placement.LEADER) as meta:
+        await look(meta)
+        stream = site.leader.server.leader_state.sessions.get(meta.session_id).stream
+        await until(lambda: stream.rests and not meta.receiver.lease.is_renewing, "the first renewal")
+        now_s = stream.lease_ends_s + 1
+        assert stream.awaited_until_s(now_s) > now_s
+
+
+async def test_a_lease_rests_for_only_a_part_of_a_short_time_to_live(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(receiver, "_REST_S", 1000)
+    monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1000)
+    async with client(site, site.leader, placement.LEADER) as meta:
+        session = site.leader.server.leader_state.sessions.get(meta.session_id)
+        await until(lambda: session.stream.rests, "the first renewal")
+        heard_s = session.heard_s
+        await until(lambda: session.heard_s > heard_s, "the next one")
 
 
 async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeypatch) -> None:

@@ -329,8 +329,7 @@ class Raw:
 async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
     from keelfs.metaserver.proxy import proxied_sessions
 
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S_MIN", 0)
-    monkeypatch.setattr(proxied_sessions, "_RETURN_PART", 1e9)
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "vol")
         await site.leader.harness.make_volume("other")

@@ -277,8 +277,7 @@ async def test_a_mount_that_does_not_read_keeps_no_other_from_attaching_again() 
 
 async def test_a_mount_that_waits_for_a_lock_attaches_at_once_after_a_failover(cluster: Site, monkeypatch) -> None:
     """A leader tells only attached sessions of their locks."""
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S_MIN", 0)
-    monkeypatch.setattr(proxied_sessions, "_RETURN_PART", 1e9)
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
     proxy = cluster.followers[0]
     holder, waiter = await cluster.mount(cluster.leader), await cluster.mount(proxy)
     lock = pb.SetLock(ino=ino_of(await holder.create(b"f")), owner=1, type=fcntl.F_WRLCK, last=9, wait=True)
@@ -452,9 +451,9 @@ async def test_a_proxy_asks_ever_less_often_for_a_link_that_is_refused_and_says_
 async def test_mounts_return_at_the_full_rate_after_a_failover(monkeypatch) -> None:
     """The rate is 1.5 for each look here."""
     monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
-    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S_MIN", 1.5)
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 1.5)
     near = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False]))
-    sessions = Mock(_sessions={}, _local=Mock(ttl_s=60), _leader=lambda: None, _return=AsyncMock())
+    sessions = Mock(_sessions={}, _leader=lambda: None, _return=AsyncMock())
     sessions._link.get, sessions._resources.clock = lambda: near, lambda: near.is_trusted.call_count
     await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
     assert sum(call.args[0] for call in sessions._return.call_args_list) in (14, 15)

@@ -65,7 +65,7 @@ async def test_a_malformed_report_that_was_skipped_spoils_no_later_one(rush):
     assert read_bytes(rush) == 30
 
 
-async def test_attaches_share_a_round_between_the_nodes_until_the_rush_ends(rush, monkeypatch):
+async def test_attaches_share_a_round_between_the_nodes_only_in_a_crowd(rush, monkeypatch):
     due, ends_s = asyncio.Event(), []
 
     async def sleep(seconds):
@@ -80,6 +80,7 @@ async def test_attaches_share_a_round_between_the_nodes_until_the_rush_ends(rush
         await until(lambda: len(ends_s) == len(attaching), "the attach to wait")
     due.set()
     await asyncio.gather(*attaching)
+    monkeypatch.setattr(sessions, "CROWD", len(rush.leader.sessions))
     await rush.others[-1]()
     assert ends_s == pytest.approx([7.1] * 4)
     assert rush.node.barriers - rounds == 2

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from keelfs.objects.ownership import OwnerId
 
 POLL_S: Final = 30.0
-_POLLING: Final = 512  # with more sessions, each one polls less often
+_POLLING: Final = 128  # with more sessions, each one polls less often
 #: Slices per batch. A batch must be finished before its claim expires.
 CLAIM_SLICES: Final = 64
 _RETRY: Final = RetryPolicy(1.0, 60.0, jitter=0.5)

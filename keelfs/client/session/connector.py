@@ -147,8 +147,9 @@ class Connector:
 
     async def _review(self) -> None:
         """Move to a better node: a new one, one that is back, or away from a new leader. Clients do so at different times."""
-        every_s = self._timeouts.review_s if self._dialer.placement.wish == AUTO else self._timeouts.return_s
+        placement, timeouts = self._dialer.placement, self._timeouts
         while True:
+            every_s = timeouts.review_s * placement.slowdown if placement.wish == AUTO else timeouts.return_s
             await self._clock.sleep(every_s * self._rng.uniform(0.5, 1.5))
             node = await self._dialer.better_node() if self._receiver.connected else None
             if node is not None and not self._sender.is_detaching:

@@ -21,7 +21,7 @@ LEADER: Final = "leader"
 
 #: Up to so many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
 FEW: Final = 64
-#: Beyond so many, mounts avoid the leader, unless all other nodes are far.
+#: More are a *crowd*. Then mounts avoid the leader, unless all other nodes are far.
 MANY: Final = 1024
 #: A node is far if a round trip takes twice as long as to the nearest one, and so much longer. Zones of one region are near.
 _FAR_S: Final = 0.003
@@ -48,12 +48,25 @@ class Placement:
         self._named = None if self.wish in (AUTO, LEADER) else parse_address(self.wish)
 
     @property
+    def has_proxies(self) -> bool:
+        return self.leader is not None
+
+    @property
+    def is_crowd(self) -> bool:
+        return self.sessions > MANY
+
+    @property
+    def slowdown(self) -> float:
+        """How many times longer a client waits between its looks for a better node. Each move costs two TLS handshakes, so a
+        large cluster must not get more moves a second than one with MANY sessions."""
+        return max(self.sessions / MANY, 1.0)
+
+    @property
     def spreads(self) -> bool:
         """Whether the client ranks the nodes. Otherwise it looks for the leader."""
-        has_proxies = self.leader is not None
         if self._named is not None:
-            return has_proxies or not self.session  # only the first attach tells whether there are proxies
-        return self.wish == AUTO and has_proxies and (self.is_snapshot or self.sessions > FEW)
+            return self.has_proxies or not self.session  # only the first attach tells whether there are proxies
+        return self.wish == AUTO and self.has_proxies and (self.is_snapshot or self.sessions > FEW)
 
     @property
     def takes_any_node(self) -> bool:
@@ -88,8 +101,7 @@ class Placement:
         reached, far = [node for node in self.nodes if node in self.round_trips_s], self._far()
 
         def rank(node: Address) -> tuple[bool, bool, bytes]:
-            is_avoided = node == self.leader and self.sessions > MANY
-            return node in far, is_avoided, self._hash(node)
+            return node in far, node == self.leader and self.is_crowd, self._hash(node)
 
         return list(dict.fromkeys(filter(None, (self._named, *sorted(reached, key=rank)))))
 

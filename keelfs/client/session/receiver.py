@@ -6,8 +6,9 @@
 - Caches are valid under a lease, which is renewed here (cache_lease.py). When it lapses, the stream ends, and LOST is emitted.
 - If a request waits for long, `Pulse` has the other nodes asked in parallel, and a node that leads replaces the current one.
   A leader that was frozen is deposed when it wakes; changes that it made all the same are recognized by their seq.
-- A proxy follows the leader by itself. The client leaves it when it grants no renewals.
-- Thousands of idle mounts would keep their proxies busy with renewals. So their leases rest (docs/internals/proxies.md).
+- A proxy follows the leader by itself. The client leaves it when it grants no renewals. Among thousands of sessions it waits
+  longer, because their handshakes would overload the other nodes too.
+- Thousands of idle mounts would keep their nodes busy with renewals. So their leases rest (docs/internals/proxies.md).
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from typing import Final
 
 from keelfs.base.clock import Clock, Timer
 from keelfs.base.log import get_logger
-from keelfs.client.session import placement
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.cache_lease import CacheLease, lease_time
 from keelfs.client.session.dialer import Dialer, Found, NotFound
@@ -32,11 +32,11 @@ from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
 
 _LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
-_PIGGYBACK_FROM: Final = 1024  # sessions
 _RENEW: Final = {rests: pb.ClientFrame(renew=True, rests=rests).SerializeToString() for rests in (False, True)}
 #: A lease that rests is still renewed after so long, to report and to check the node. Sooner if a request waits.
 _REST_S: Final = 14.0
 _REST_WAITING_S: Final = 4.0
+_RESTS_PER_TTL: Final = 4  # at least, or the session could expire
 
 _log = get_logger(__name__)
 
@@ -61,6 +61,7 @@ class FrameReceiver:
         self._acknowledger = Acknowledger(sender.write, events)
         self._probe: asyncio.Task[None] | None = None
         self._tick_timer: Timer | None = None
+        self._rest_s = _REST_S
         self._piggyback = b""  # a serialized ClientFrame, which becomes part of the next renewal
         self._held: list[pb.ServerFrame] = []  # the first one has answers that arrived after a resting lease was over
         self._renewal = asyncio.Event()  # one was granted, or the stream has ended; never stays set
@@ -68,6 +69,7 @@ class FrameReceiver:
     def begin_lease(self, found: Found) -> None:
         """Begin the lease of a stream that has just attached."""
         self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
+        self._rest_s = min(_REST_S, found.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
         self._tick_in(TICK_S)
 
     def drop_lease(self) -> None:
@@ -204,8 +206,8 @@ class FrameReceiver:
         return self.lease.rests and self._may_rest()
 
     def _may_rest(self) -> bool:
-        is_crowd = self._dialer.is_proxied and self._dialer.placement.sessions > placement.MANY
-        return is_crowd and self.connected and not any(self._events.needs_lease.ask())
+        placement = self._dialer.placement
+        return placement.is_crowd and placement.has_proxies and self.connected and not any(self._events.needs_lease.ask())
 
     def _end_if_lapsed(self) -> bool:
         """If the lease has lapsed and does not rest, end the stream, reset the caches, and return True."""
@@ -223,12 +225,12 @@ class FrameReceiver:
         return self.lease.left_s()
 
     def piggyback(self, frame: pb.ClientFrame) -> None:
-        """Send a frame that can wait. At a leader with thousands of sessions, it travels with the next renewal, unless a newer
-        one replaces it."""
-        if self._dialer.placement.sessions < _PIGGYBACK_FROM:
-            self._sender.send_frame(frame)
-        else:
+        """Send a frame that can wait. Among thousands of sessions, it travels with the next renewal, unless a newer one
+        replaces it."""
+        if self._dialer.placement.is_crowd:
             self._piggyback = frame.SerializeToString()
+        else:
+            self._sender.send_frame(frame)
 
     def _renew(self) -> bool:
         """Returns whether a renewal was due."""
@@ -249,7 +251,7 @@ class FrameReceiver:
     def _tick(self) -> None:
         """Renew the lease, and check whether the server still answers."""
         if self._is_resting() and (overdue_s := self.lease.overdue_s(lease_time())) >= 0:
-            rest_s = (_REST_WAITING_S if self._session.unanswered else _REST_S) - overdue_s
+            rest_s = min(self._rest_s, _REST_WAITING_S if self._session.unanswered else _REST_S) - overdue_s
             if rest_s > TICK_S:
                 self._tick_in(rest_s)
                 return
@@ -258,7 +260,7 @@ class FrameReceiver:
         if stream is None:
             return
         self._end_if_lapsed()
-        if self._dialer.is_proxied and self.lease.is_refused(lease_time()):
+        if self._dialer.is_proxied and self.lease.is_refused(lease_time() - self._dialer.crowd_s):
             self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
         doubt = self._pulse.tick(stream.received, self.answered, waiting=waiting, patience_s=self._dialer.crowd_s)
