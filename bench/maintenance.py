@@ -156,8 +156,8 @@ def main() -> int:
             lines.append(line(one, files) if isinstance(one, Row) else f"{one}\n{HEAD}")
             rows += [one] if isinstance(one, Row) else []
             print(lines[-1], flush=True)
-    if args.record:
-        record("maintenance", "\n".join(lines))
+            if args.record:  # each row takes up to an hour, and a later one may fail
+                record("maintenance", "\n".join(lines))
     return int(any(row.peak_bytes > FSCK_BYTES_MAX or row.p99_us > SLOWDOWN_MAX * rows[0].p99_us for row in rows))
 
 

@@ -7,5 +7,5 @@ from keelfs.cli.main import main
 from keelfs.client.session import placement
 
 if __name__ == "__main__":
-    patch(placement, MANY=-1)
+    patch(placement, CROWD=-1)
     main()

@@ -104,7 +104,7 @@ class LinkItem(_message.Message):
 
     @_builtins.property
     def alive(self) -> Global___Numbers:
-        """channels whose mounts the proxy has heard from"""
+        """sessions whose mounts the proxy has heard from"""
 
     @_builtins.property
     def shared(self) -> Global___Shared: ...

@@ -82,7 +82,7 @@ class ClientFrame(_message.Message):
     renew: _builtins.bool
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     rests: _builtins.bool
-    """with `renew`, at a proxy: the client lets this lease lapse, and goes on acknowledging"""
+    """with `renew`: the client lets this lease lapse, and goes on acknowledging"""
     heard: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
     holds_follow: _builtins.bool

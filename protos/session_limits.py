@@ -1,4 +1,4 @@
-"""Limits of a session, which the decoder and the server share."""
+"""Limits of sessions, which clients, the decoder and the server share."""
 
 from typing import Final
 
@@ -6,3 +6,5 @@ from typing import Final
 RANDOM_BYTES: Final = 32
 #: The most files that a session holds open.
 HELD_MAX: Final = 1 << 18
+#: A cluster with more sessions than this has a *crowd*.
+CROWD: Final = 1024

@@ -127,6 +127,8 @@ class _Downlink:
         self._caller = caller
         self._clock = leader.resources.clock
         self._lease_ends_s = 0.0
+        self._vouched: list[LiveSession] = []
+        self._silence = asyncio.get_running_loop().call_later(LEASE_S, self._close_if_silent)
         self._channels: dict[int, _Channel] = {}
         self._watchers: dict[int, _Watcher] = {}  # by volume
         self._of_volumes: dict[int, _Watcher] = {}  # by volume: second ones, which watch all of it after a failover
@@ -140,11 +142,21 @@ class _Downlink:
             if self._link.is_open and (handle := _ITEMS.get(item.WhichOneof("what") or "")) is not None:
                 handle(self, item)
 
+    def _close_if_silent(self) -> None:
+        """The proxy has given the link up by the end of its lease. After a power loss, TCP would need hours to notice."""
+        if (left_s := self._lease_ends_s - self._clock()) > 0:
+            self._silence = asyncio.get_running_loop().call_later(left_s, self._close_if_silent)
+        else:
+            self._link.close()
+
     def closed(self) -> None:
+        self._silence.cancel()
         self._leader.links.discard(self._link)
+        served = [*(one.session for one in self._channels.values()), *(one for one in self._vouched if one.is_vouched)]
+        for session in filter(None, served):
+            session.is_vouched = False
+            self._leader.sessions.heard(session)  # its last heartbeat may be old, and it has to find another node now
         for channel in tuple(self._channels.values()):
-            if channel.session is not None:  # its last heartbeat may be old, and thousands have to find another node now
-                self._leader.sessions.heard(channel.session)
             channel.close()
         for watcher in (*self._watchers.values(), *self._of_volumes.values()):
             asyncio.get_running_loop().call_later(max(self._lease_ends_s - self._clock(), 0), self._forget, watcher)
@@ -184,7 +196,9 @@ class _Downlink:
     def vouch(self, item: link_pb2.LinkItem) -> None:
         """These sessions hold nothing, so the grace period of this new leader need not wait for them."""
         for session in filter(None, map(self._leader.sessions.get, item.vouch.numbers)):
-            if session.awaited:  # otherwise it has attached since, and answers for itself
+            if session.awaited and not session.is_vouched:  # one that has attached since answers for itself
+                session.is_vouched = True
+                self._vouched.append(session)
                 self._leader.leases.drop_session(session.id)
 
     # --- watches ---

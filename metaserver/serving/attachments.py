@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from dataclasses import dataclass
+import hmac
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from keelfs.core import footprint, reads
@@ -39,9 +40,9 @@ from keelfs.protos.meta_pb2 import End
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64
 ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
-#: Up to this size, resumes may exceed that. After a node's death, thousands arrive at once through the other nodes, and each
-#: refusal would cost another TLS handshake.
-_RETURN_BYTES_MAX: Final = 32 << 10
+#: One resume of each session may exceed that, up to this size. After a node's death, thousands arrive at once through the other
+#: nodes, and each refusal would cost another TLS handshake.
+_RESUME_BYTES_MAX: Final = 32 << 10
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entry and one round of messages between the nodes
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
@@ -71,9 +72,11 @@ class Attachments:
     admission: Admission
     barrier: Barrier | None
     forwarded_sessions: Forwarding | None
+    _resuming: set[int] = field(default_factory=set)  # sessions with an attach that ATTACHING_MAX does not limit
 
-    async def attach(self, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
-        """`caller`: of the connection. Raises FrameError, AttachRefused, ReplicationError."""
+    async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
+        """`raw_bytes`: the frame's size on the wire. `caller`: of the connection. Raises FrameError, AttachRefused,
+        ReplicationError."""
         attach = frame.attach
         if not frame.HasField("attach") or frame.requests or frame.released or frame.detach:
             raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
@@ -89,7 +92,7 @@ class Attachments:
         connected = caller
         try:
             caller = self.permits.authenticate(attach, connected)
-            return await self._admit(attach, caller, connected)
+            return await self._admit(attach, caller, connected, is_small=raw_bytes <= _RESUME_BYTES_MAX)
         except Denied as refusal:
             self.permits.policy.note_refusal(
                 refusal.bearer if isinstance(refusal, DeniedToken) else caller, "attach", str(refusal)
@@ -100,7 +103,7 @@ class Attachments:
                 self.permits.policy.note_refusal(caller, "attach", str(refused))
             raise
 
-    async def _admit(self, attach: meta_pb2.Attach, caller: Caller, connected: Caller) -> Attachment:
+    async def _admit(self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, *, is_small: bool) -> Attachment:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self.permits.policy
         if b"@" in attach.subdir:
@@ -111,14 +114,16 @@ class Attachments:
         self.budgets.set_admin(caller, any(one.role is Role.ADMIN for one in policy.grants(caller)))
         budget = self.budgets.of(caller)
         most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
-        is_return = bool(attach.session) and attach.ByteSize() <= _RETURN_BYTES_MAX
+        is_exempt = is_small and attach.session not in self._resuming and self._knows_secret(attach)
         if most and not (
-            (is_return or budget.has_room(lambda one: one.attaching, ATTACHING_MAX))
+            (is_exempt or budget.has_room(lambda one: one.attaching, ATTACHING_MAX))
             and budget.has_room(lambda one: one.attaching + len(one.streams), 2 * most + SPARE_STREAMS)
         ):
             raise AttachRefused(_TOO_OFTEN)
         for one in budget.levels:
             one.attaching += 1
+        if is_exempt:
+            self._resuming.add(attach.session)
         try:
             await budget.share.turn(budget.owner)
             budget.share.charge(ATTACH_S)
@@ -126,6 +131,12 @@ class Attachments:
         finally:
             for one in budget.levels:
                 one.attaching -= 1
+            if is_exempt:
+                self._resuming.remove(attach.session)
+
+    def _knows_secret(self, attach: meta_pb2.Attach) -> bool:
+        record = reads.session(self.txn, attach.session) if attach.session else None
+        return record is not None and hmac.compare_digest(record.secret, attach.secret)
 
     async def _path_meant(self, attach: meta_pb2.Attach, caller: Caller) -> bytes:
         """The path with `DIRECTORY@NAME` spelled out, if the caller finds no such name but such a snapshot."""

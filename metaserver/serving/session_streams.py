@@ -251,7 +251,7 @@ class SessionStreams:
             if (refusal := self._closed) is not None:
                 return refusal
             frame = wire.decode_frame(raw)
-            session, volume, permit, forwarded = await self._attachments.attach(frame, caller)
+            session, volume, permit, forwarded = await self._attachments.attach(len(raw), frame, caller)
             if (refusal := self._closed) is not None:
                 return refusal
             stream = self._new_stream(frame.attach, session, permit, forwarded)

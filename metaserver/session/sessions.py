@@ -40,7 +40,7 @@ from keelfs.metaserver.session.endings import DETACHED, EXPIRED, REPLACED, Endin
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
-from keelfs.protos.session_limits import RANDOM_BYTES
+from keelfs.protos.session_limits import CROWD, RANDOM_BYTES
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -54,7 +54,6 @@ IDLE_S: Final = 10.0  # of silence, after which a session without a stream may b
 #: A new leader's sessions live longer by RETURN_S for each one that is back, until none has come for RETURNING_S.
 RETURN_S: Final = 0.02
 RETURNING_S: Final = 15.0
-CROWD: Final = 1024  # sessions
 
 
 class AttachRefused(MetaserverError):
@@ -81,6 +80,7 @@ class LiveSession:
         "id",
         "identity",
         "is_transient",
+        "is_vouched",
         "lease_s",
         "opened_index",
         "permit",
@@ -107,6 +107,7 @@ class LiveSession:
         self.acked_seq = record.acked_seq
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
+        self.is_vouched = False  # it is awaited, and a proxy still serves its client
         self.has_leased = awaited  # it has had an exclusive lease, or may have had one
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.changed_subtree = False  # it was resumed under a grant for another directory
@@ -302,7 +303,8 @@ class Sessions:
     def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
         """An abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
         opened = [one for one in own if one is not None]
-        if replaces and (abandoned := [one for one in opened if one.stream is None and self._is_idle(one)]):
+        abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
+        if replaces and abandoned:
             return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
         wait_s = max((one.idle_s for one in opened), default=IDLE_S)
         detail = (
@@ -493,7 +495,7 @@ class Sessions:
 
     def _is_back(self, session: LiveSession) -> None:
         if session.awaited:
-            session.awaited = False
+            session.awaited = session.is_vouched = False
             self._awaited -= 1
             if not self._awaited:
                 self._on_all_back()

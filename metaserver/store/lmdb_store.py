@@ -43,7 +43,7 @@ from keelfs.metaserver.store.pacing import rest, sorted_runs
 from keelfs.metaserver.store.page_walk import PageFile, undo_lost_commit
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.record import Record
-from keelfs.metaserver.store.spool import Spool
+from keelfs.metaserver.store.spool import Spool, remove_leftovers
 from keelfs.metaserver.store.state_copy import CopyPipe
 
 _log = get_logger(__name__)
@@ -126,6 +126,7 @@ class LmdbStore:
         if not readonly:
             with translated(data):
                 _incoming(data).unlink(missing_ok=True)
+                remove_leftovers(data.parent)
         with translated(data):
             map_bytes = _map_for(map_bytes, data.stat().st_size)
             env = data_file.environment(data, map_bytes, readonly, readahead)

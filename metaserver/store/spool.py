@@ -1,7 +1,9 @@
 """A file that gets the pairs which checkpoints write, for a process that scans the state without keeping one transaction.
 
 A pair is in the file before its checkpoint is committed. So the scan and the file together have every pair of the last state
-that the scan has seen.
+that the scan has seen. gc would delete the data of a pair that is missing, so each record has checksums:
+
+    length of the body   CRC32C of the body   CRC32C of these two   the body: a marshalled list of pairs
 """
 
 from __future__ import annotations
@@ -9,25 +11,31 @@ from __future__ import annotations
 import errno
 import marshal
 import os
+import secrets
+import struct
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from crc32c import crc32c
+
 from keelfs.metaserver.store.pairs import Pair
 from keelfs.metaserver.store.room import fills_disk
+
+_NAME: Final = "spool"
+_HEAD: Final = struct.Struct(">QI")
+_CRC_BYTES: Final = 4
 
 
 class Spool:
     """`error` says why the file is incomplete."""
 
-    def __init__(self, path: Path, prefixes: tuple[bytes, ...]) -> None:
+    def __init__(self, directory: Path, prefixes: tuple[bytes, ...]) -> None:
         """Raises OSError."""
-        self.path: Final = path
+        self.path: Final = directory / f"{_NAME}.{secrets.token_hex(8)}"  # a checkpoint may still write to an earlier one
         self.error: OSError | None = None
         self._prefixes = prefixes
-        path.unlink(missing_ok=True)
-        path.touch(0o600)
+        self.path.touch(0o600)
 
     def add(self, keys: Iterable[bytes], changes: Mapping[bytes, bytes | None]) -> None:
         """Raises nothing, because the checkpoint must go on."""
@@ -38,14 +46,31 @@ class Spool:
             with open(os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC), "ab") as file:
                 if fills_disk(self.path, file.tell()):
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-                file.write(marshal.dumps(pairs))
+                body = marshal.dumps(pairs)
+                head = _HEAD.pack(len(body), crc32c(body))
+                file.write(head + crc32c(head).to_bytes(_CRC_BYTES) + body)
         except OSError as error:
             self.error = error
 
 
 def read(path: Path) -> Iterator[Pair]:
-    """What the file has at the first call, and perhaps more. Raises OSError."""
-    with path.open("rb") as file, suppress(EOFError):  # a later checkpoint is being written
+    """What the file has at the first call. Raises OSError."""
+    with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
-        while file.tell() < size:
-            yield from marshal.load(file)
+        while file.tell() + _HEAD.size + _CRC_BYTES <= size:
+            length, crc = _HEAD.unpack(_checked(path, file.read(_HEAD.size), int.from_bytes(file.read(_CRC_BYTES))))
+            if file.tell() + length > size:
+                return  # a later checkpoint is being written
+            yield from marshal.loads(_checked(path, file.read(length), crc))
+
+
+def _checked(path: Path, data: bytes, crc: int) -> bytes:
+    if crc32c(data) != crc:
+        raise OSError(errno.EIO, f"{path} is damaged; check the node's disk, and try again")
+    return data
+
+
+def remove_leftovers(directory: Path) -> None:
+    """Those of a server that was killed. Raises OSError."""
+    for path in directory.glob(f"{_NAME}*"):
+        path.unlink()

@@ -7,8 +7,9 @@ from collections import Counter
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.client.session.placement import AUTO, FEW, LEADER, MANY, Placement
+from keelfs.client.session.placement import AUTO, FEW, LEADER, Placement
 from keelfs.client.volume_url import Address
+from keelfs.protos.session_limits import CROWD
 
 NODES = tuple(Address(f"n{number}") for number in range(5))
 
@@ -25,14 +26,14 @@ def shares(sessions: int, *, is_snapshot: bool = False) -> list[int]:
 
 
 def test_a_larger_crowd_makes_no_more_moves_a_second() -> None:
-    assert [count / placed(1, count).slowdown for count in (FEW, MANY, 10 * MANY)] == [FEW, MANY, MANY]
+    assert [count / placed(1, count).slowdown for count in (FEW, CROWD, 10 * CROWD)] == [FEW, CROWD, CROWD]
 
 
 def test_few_mounts_stay_at_the_leader_more_spread_and_many_avoid_it() -> None:
     assert not placed(1, FEW).takes_any_node
     assert placed(1, FEW).better(NODES[1], is_proxied=True) == [NODES[0]]
     assert shares(FEW + 1) == shares(1, is_snapshot=True) == [3, 3, 3, 3]
-    assert shares(MANY + 1) == shares(MANY + 1, is_snapshot=True) == [0, 4, 4, 4]
+    assert shares(CROWD + 1) == shares(CROWD + 1, is_snapshot=True) == [0, 4, 4, 4]
 
 
 def test_a_new_node_takes_its_share_and_no_other_mount_moves() -> None:

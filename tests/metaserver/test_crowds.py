@@ -219,16 +219,16 @@ async def test_no_session_expires_while_others_are_still_returning(tmp_path: Pat
         await until(lambda: table.get(second.session) is None)
 
 
-async def test_only_new_sessions_and_large_resumes_count_as_too_many_attaches(tmp_path: Path, monkeypatch) -> None:
+async def test_only_a_small_resume_with_the_right_secret_may_exceed_the_limit_on_attaches(tmp_path: Path, monkeypatch) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         first = (await site.mounted("a")).attached
         monkeypatch.setattr(attachments, "ATTACHING_MAX", 0)
         resume = partial(site.client("a").peer, session=first.session, secret=first.secret)
         assert (await resume()).attached.resumed
-        for attach in (site.client("a").peer, partial(resume, open_inodes=range(1, 5000))):
+        for other in ({"session": 0}, {"secret": b"guessed"}, {"open_inodes": range(1, 5000)}):
             with pytest.raises(Disconnected, match="too often"):
-                await attach()
+                await resume(**other)
 
 
 async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:

@@ -59,7 +59,7 @@ def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypat
     world.do(e.LeaseIds(e.LEASE_SLICES, 3, (first,)))
     store.write(before := dict(world.txn.data), world.index, store.digest)
     store.renew()
-    store.spool = spool.Spool(tmp_path / "spool", slices_in_use.OWNERS)
+    store.spool = spool.Spool(tmp_path, slices_in_use.OWNERS)
     pieces = slices_in_use.pieces(store, store.index, owners=slices_in_use.moving_on(store, store.spool.path))
     begun = next(pieces)
     if is_moved:
@@ -73,6 +73,29 @@ def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypat
     store.close()
 
 
+def test_a_spool_may_end_in_the_middle_of_a_record_but_no_damage_goes_unnoticed(tmp_path) -> None:
+    """gc would delete the objects of a pair that is dropped."""
+    one, pairs = spool.Spool(tmp_path, (b"",)), {b"a": b"1", b"b": b"2"}
+    for key in pairs:
+        one.add([key], pairs)
+    whole = one.path.read_bytes()
+    for at in range(len(whole)):
+        one.path.write_bytes(whole[:at])
+        assert list(spool.read(one.path)) == [(b"a", b"1")] * (at >= len(whole) // 2)
+        one.path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
+        with pytest.raises(OSError, match="damaged"):
+            list(spool.read(one.path))
+
+
+def test_spools_share_no_file_and_only_a_server_removes_them_at_its_start(tmp_path) -> None:
+    LmdbStore.open(tmp_path).close()
+    for _ in range(2):
+        spool.Spool(tmp_path, ())
+    for readonly, left in ((True, 2), (False, 0)):
+        LmdbStore.open(tmp_path, readonly=readonly).close()
+        assert len(list(tmp_path.glob("spool*"))) == left
+
+
 async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_full(path, cost_bytes):
         raise OSError(errno.ENOSPC, "full")
@@ -81,10 +104,10 @@ async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, m
     monkeypatch.setattr(spool, "fills_disk", is_full)
     monkeypatch.setattr(slices_in_use, "OWNERS", (b"",))  # so that every checkpoint writes to it
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
-        with pytest.raises(grpc.aio.AioRpcError, match=r"cannot write .*spool: full"):
+        with pytest.raises(grpc.aio.AioRpcError, match=r"cannot write .*spool.*: full"):
             _ = [piece async for piece in stub.SlicesInUse(admin_pb2.SlicesInUseRequest())]
         assert harness.server.store.is_clean
-        assert not (tmp_path / "state" / "spool").exists()
+        assert not any(tmp_path.glob("state/spool*"))
 
 
 async def test_a_node_shows_how_much_of_an_image_it_has_saved(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,21 +18,24 @@ from test_proxies import Site
 from test_server_real_cluster import Node, grown
 
 from keelfs.client.session import cache_lease, dialer, placement, receiver
+from keelfs.client.session.connector import Connector
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl, parse_address
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions
+from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.proxy.proxied_session import ProxiedSession
 from keelfs.metaserver.serving import leader_activity
 from keelfs.metaserver.serving.attachments import Attachments
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.protocol.client_stream import ClientStream, Disconnected
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, link_pb2
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.lease_times import TRUSTED_S
+from keelfs.protos.framing import framed
+from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 from keelfs.protos.report_pb2 import MountReport
 from tests.waiting import until
 
@@ -95,7 +98,7 @@ async def test_a_client_warns_if_its_preferred_node_is_unknown(site: Site) -> No
 
 async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_session(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(placement, "FEW", -1)
-    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.leader, "auto") as meta:
         await look(meta)
         [session] = [one for one in site.leader.server.leader_state.sessions if one.volume == meta.attachment.volume_id]
@@ -113,7 +116,7 @@ async def test_an_attach_at_a_better_node_that_arrives_late_opens_no_second_sess
         raise StreamEnded(StreamEnd.LOST, "no answer", pending=True)
 
     monkeypatch.setattr(placement, "FEW", -1)
-    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
     monkeypatch.setattr(dialer, "open_stream", slow_proxies)
     async with client(site, site.leader, "auto") as meta:
         await look(meta)
@@ -161,7 +164,7 @@ async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monke
 @contextlib.asynccontextmanager
 async def resting(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[MetaClient, list[Any]]]:
     """A client whose lease rests and is over, and the renewals that its proxy keeps back from then on."""
-    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         await look(meta)
         await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
@@ -248,23 +251,53 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
         session.heard_s = heard_s = session.heard_s - 1
         await until(lambda: session.heard_s > heard_s, "a heartbeat")
         assert session.awaited
+        await until(lambda: session.is_vouched, "the proxy to vouch")
+        session.heard_s -= 2 * session.idle_s
+        with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
+            other.server.leader_state.sessions._replaceable([session], "at its limit", True)  # noqa: SLF001
 
 
-async def test_the_mounts_of_a_dead_proxy_get_a_whole_time_to_live(site: Site) -> None:
+async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site) -> None:
+    """After a power loss, nothing closes its connection."""
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         state = site.leader.server.leader_state
         session = state.sessions.get(meta.session_id)
         assert session not in state.sessions.unproxied()
         session.heard_s -= state.sessions.ttl_s
         for link in tuple(state.downlinks.links):
-            link.close()
+            end = link._end  # noqa: SLF001
+            end._close_if_silent()  # noqa: SLF001
+            assert link.is_open
+            end._lease_ends_s -= 2 * LEASE_S  # noqa: SLF001
+            end._close_if_silent()  # noqa: SLF001
         assert state.sessions.silent_s(session) < state.sessions.ttl_s
         assert session in state.sessions.unproxied()
 
 
+async def test_an_item_that_can_wait_shares_the_frame_of_the_next_one() -> None:
+    link, transport = Link(pytest.fail), Mock(is_closing=bool, get_write_buffer_size=int)
+    link.connection_made(transport)
+    transport.write.reset_mock()
+    link.send(id=1, can_wait=True)
+    await asyncio.sleep(0)
+    assert not transport.write.called
+    link.send(id=2)
+    await asyncio.sleep(0)
+    transport.write.assert_called_once_with(framed(link_pb2.LinkFrame(items=[{"id": 1}, {"id": 2}]).SerializeToString()))
+
+
+async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
+    sleep = AsyncMock(side_effect=asyncio.CancelledError)
+    connector = Mock(_timeouts=Timeouts(review_s=30), _clock=Mock(sleep=sleep), _rng=Mock(uniform=lambda *_: 1))
+    connector._dialer.placement = placement.Placement(placement.AUTO, sessions=10 * placement.CROWD)  # noqa: SLF001
+    with pytest.raises(asyncio.CancelledError):
+        await Connector._review(connector)  # noqa: SLF001
+    sleep.assert_called_once_with(300)
+
+
 async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(site: Site, monkeypatch) -> None:
     """A new leader has been a proxy, and keeps thousands of mounts for minutes."""
-    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.leader, placement.LEADER) as meta:
         await look(meta)
         stream = site.leader.server.leader_state.sessions.get(meta.session_id).stream
@@ -274,7 +307,7 @@ async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(sit
 
 
 async def test_a_lease_rests_for_only_a_part_of_a_short_time_to_live(site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
     monkeypatch.setattr(receiver, "_REST_S", 1000)
     monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1000)
     async with client(site, site.leader, placement.LEADER) as meta:
@@ -285,7 +318,7 @@ async def test_a_lease_rests_for_only_a_part_of_a_short_time_to_live(site: Site,
 
 
 async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(placement, "MANY", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
     proxy, other = site.followers
     async with client(site, proxy, proxy.listen) as meta:
         await look(meta)

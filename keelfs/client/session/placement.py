@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.client.volume_url import Address, parse_address
+from keelfs.protos.session_limits import CROWD
 
 #: What a user may ask for, besides the address of a node.
 AUTO: Final = "auto"
@@ -21,8 +22,6 @@ LEADER: Final = "leader"
 
 #: Up to so many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
 FEW: Final = 64
-#: More are a *crowd*. Then mounts avoid the leader, unless all other nodes are far.
-MANY: Final = 1024
 #: A node is far if a round trip takes twice as long as to the nearest one, and so much longer. Zones of one region are near.
 _FAR_S: Final = 0.003
 #: One round trip may be slow by chance, so a client measures a far node so many times.
@@ -53,13 +52,13 @@ class Placement:
 
     @property
     def is_crowd(self) -> bool:
-        return self.sessions > MANY
+        return self.sessions > CROWD
 
     @property
     def slowdown(self) -> float:
         """How many times longer a client waits between its looks for a better node. Each move costs two TLS handshakes, so a
-        large cluster must not get more moves a second than one with MANY sessions."""
-        return max(self.sessions / MANY, 1.0)
+        large cluster must not get more moves a second than one with CROWD sessions."""
+        return max(self.sessions / CROWD, 1.0)
 
     @property
     def spreads(self) -> bool:
@@ -95,7 +94,8 @@ class Placement:
         return hashlib.blake2b(self.seed + str(node).encode()).digest()
 
     def ranked(self) -> list[Address]:
-        """The nodes that have been reached, the best one first. Empty unless the client spreads."""
+        """The nodes that have been reached, the best one first. A crowd avoids the leader, unless all other nodes are far.
+        Empty unless the client spreads."""
         if not self.spreads:
             return []
         reached, far = [node for node in self.nodes if node in self.round_trips_s], self._far()

@@ -6,8 +6,8 @@
 - Caches are valid under a lease, which is renewed here (cache_lease.py). When it lapses, the stream ends, and LOST is emitted.
 - If a request waits for long, `Pulse` has the other nodes asked in parallel, and a node that leads replaces the current one.
   A leader that was frozen is deposed when it wakes; changes that it made all the same are recognized by their seq.
-- A proxy follows the leader by itself. The client leaves it when it grants no renewals. Among thousands of sessions it waits
-  longer, because their handshakes would overload the other nodes too.
+- A proxy follows the leader by itself. The client leaves it when it grants no renewals. In a large cluster the client waits
+  longer, because thousands of new TLS handshakes would overload the other nodes too.
 - Thousands of idle mounts would keep their nodes busy with renewals. So their leases rest (docs/internals/proxies.md).
 """
 
@@ -36,7 +36,7 @@ _RENEW: Final = {rests: pb.ClientFrame(renew=True, rests=rests).SerializeToStrin
 #: A lease that rests is still renewed after so long, to report and to check the node. Sooner if a request waits.
 _REST_S: Final = 14.0
 _REST_WAITING_S: Final = 4.0
-_RESTS_PER_TTL: Final = 4  # at least, or the session could expire
+_RESTS_PER_TTL: Final = 4  # shortens the rest if sessions expire sooner than by default
 
 _log = get_logger(__name__)
 
