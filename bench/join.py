@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import datetime
 import heapq
 import os
 import shutil
@@ -24,8 +23,9 @@ from typing import Any, Final
 
 import uvloop
 
-from bench.__main__ import HERE, keep
+from bench.__main__ import HERE
 from bench.programs import BenchError
+from bench.recording import record
 from keelfs.admin.node import joining, node_directory, state_comparison
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin_client import AdminClient, admin
@@ -203,7 +203,7 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     """The row of one run. The nodes' logs stay in the home directory. Raises BenchError, ClientError."""
-    home, first, began_s = options.home.resolve() / "join", new_node("n1"), time.monotonic()
+    home, first = options.home.resolve() / "join", new_node("n1")
     shutil.rmtree(home, ignore_errors=True)
     with ExitStack() as stack:
         for name in ("n1", "n2", "n3", "n4"):
@@ -211,8 +211,21 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         (home / first.name).mkdir(parents=True)
         uvloop.run(write_state(home / first.name, options.files, f"file://{home}/objects"))
         node_directory.found(home / first.name, first)
-        built_s = time.monotonic() - began_s
-        return {"part": "join", **uvloop.run(_under_load(stack, home, first, options)), "build_seconds": built_s}
+        return uvloop.run(_under_load(stack, home, first, options))
+
+
+def table(row: dict[str, Any]) -> str:
+    cells = {
+        "files": f"{row['files']:,}",
+        "log": f"{row['log_mb_per_s']:.2f} MB/s",
+        "replaced in": f"{row['seconds']:,.0f} s",
+        "state images": f"{row['images']}",
+        "longest write": f"{row['longest_write_s']:.1f} s",
+        "compared in": f"{row['verify_seconds']:,.0f} s",
+        "nodes are equal": "yes" if row["equal"] else "**no**",
+        "goals": "met" if row["met"] else "**missed**",
+    }
+    return "\n".join([f"| {' | '.join(cells)} |", "|---" * len(cells) + "|", f"| {' | '.join(cells.values())} |"])
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -221,7 +234,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--rate", type=float, default=3.0, help="of the log, in MB/s")
     parser.add_argument("--timeout", type=float, default=360.0, help="seconds that a step may make no progress")
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
-    parser.add_argument("--results", type=Path, default=HERE / "results", help="where the row is recorded")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console", None)
     try:
@@ -229,9 +242,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (BenchError, ClientError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    options.results.mkdir(parents=True, exist_ok=True)
-    with open(options.results / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%S}.jsonl", "a") as out:
-        keep(out, row)
+    print(table(row))
+    if options.record:
+        record("join", table(row))
     return 0 if row["met"] else 1
 
 
