@@ -152,6 +152,27 @@ async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reas
         assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
 
 
+async def test_an_attach_that_a_proxy_has_refused_may_still_reach_the_leader(site: Site, monkeypatch) -> None:
+    """The proxy has lost its link to a frozen leader, which reads the attach later (tests.sim.coherence, seed 34)."""
+    proxy, late = site.followers[0], []
+
+    async def refused_once(address, attach, *rest):
+        if not late:
+            late.append((address, attach, DEADLINE_S, rest[1], bool))
+            raise StreamEnded(StreamEnd.LOST, "this node reaches no leader", verdict=True)
+        return await open_stream(address, attach, *rest)
+
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        monkeypatch.setattr(dialer, "open_stream", refused_once)
+        meta.connector.reconnect("a test")
+        await until(lambda: meta.connector.reconnects, "the stream at another node")
+        stream, *_ = await open_stream(*late[0])
+        await stream.close()
+        await until(lambda: meta.connector.reconnects > 1 or meta.sender.error, "the end of that stream")
+        await look(meta)
+
+
 async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monkeypatch) -> None:
     """It has cached nothing, so its lease does not lapse."""
     proxy = site.followers[0]

@@ -11,8 +11,8 @@
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - Two addresses may lead to the same node. A cancelled attempt may then still take effect there and replace the stream that
-  won. So may one whose connection was cut. `recently_abandoned` distinguishes this from another process that has taken over
-  the session.
+  won. So may one whose connection was cut, and one that a proxy has passed on before it lost its link and refused it.
+  `recently_abandoned` distinguishes this from another process that has taken over the session.
 """
 
 from __future__ import annotations
@@ -289,7 +289,7 @@ class Dialer:
             except StreamEnded as ended:
                 del attempts[task]
                 failures.append((address, ended))
-                if ended.pending:
+                if ended.pending or (ended.verdict and self.placement.takes_any_node):
                     self._note_abandoned()
                 turn.failed(address, None if ended.hint == avoid else ended.hint)
                 if _decides(ended):
