@@ -207,7 +207,7 @@ def main() -> int:
     parser.add_argument("--files", type=int, default=10_000, help="in the directory that all list")
     parser.add_argument("--learners", type=int, default=0, help=f"beside {VOTERS} voters")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds of only renewals, reports and polls")
-    parser.add_argument("--record", nargs="?", const="sessions", metavar="MARKER", help="write into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
     options = parser.parse_args()
     try:
         with tempfile.TemporaryDirectory(prefix="keelfs-sessions-") as home, contextlib.ExitStack() as stack:
@@ -220,7 +220,7 @@ def main() -> int:
     verdict = f"Missed: {'; '.join(run.missed)}." if run.missed else "All goals are met, and no mount has lost anything."
     print("", *run.goals, "", setup, verdict, sep="\n")
     if options.record:
-        record(options.record, "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
+        record("sessions", "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
     return int(bool(run.missed))
 
 
