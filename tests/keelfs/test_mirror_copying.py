@@ -79,8 +79,8 @@ class Mirror:
     def mirror_copied(self, told: changelog_pb2.CopyReport) -> None:
         self.reports.append(told)
 
-    def worker(self, **options: Any) -> MirrorCopier:
-        return MirrorCopier(self, pace=Pace(0), threads=2, **options)  # type: ignore[arg-type]
+    def worker(self, threads: int = 2, **options: Any) -> MirrorCopier:
+        return MirrorCopier(self, pace=Pace(0), threads=threads, **options)  # type: ignore[arg-type]
 
     def is_whole(self) -> bool:
         def blocks(store: LocalDir) -> dict[str, bytes]:
@@ -110,7 +110,7 @@ def test_a_killed_worker_goes_on_where_it_was(mirror: Mirror, monkeypatch: pytes
 
     monkeypatch.setattr(mirror_copying, "copy_block", copy_or_die)
     with pytest.raises(KeyboardInterrupt):
-        mirror.worker().once()
+        mirror.worker(threads=1).once()  # two would begin their blocks in either order
     assert not any(told.data_index for told in mirror.reports)
     monkeypatch.setattr(mirror_copying, "copy_block", real)
     there = len(list(mirror.own.list("v/chunks/")))
