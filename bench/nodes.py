@@ -33,6 +33,13 @@ def make_volume(nodes: Nodes, name: str, store: Path) -> None:
         raise BenchError(str(error)) from error
 
 
+def start_learners(stack: ExitStack, client: AdminClient, plan: local_plan.LocalPlan, voters: int) -> None:
+    """Add the plan's nodes after the first `voters`. They stop when `stack` closes. Raises ClientError."""
+    for node in plan.nodes[voters:]:
+        joining.add(client, plan.data(node), plan.settings(node))
+        stack.callback(stop_child, spawn(["server", "--data", str(plan.data(node))], plan.log(node)))
+
+
 class OneNode:
     """A server on a fresh directory, on loopback without TLS."""
 
@@ -113,9 +120,7 @@ class ClusterNodes:
             self._cluster = Supervisor(voters, None, lambda line: print(line, file=sys.stderr))
             self._cluster.start()
             with self._cluster.admin() as client:
-                for node in plan.nodes[self._count :]:
-                    joining.add(client, plan.data(node), plan.settings(node))
-                    self._children.callback(stop_child, spawn(["server", "--data", str(plan.data(node))], plan.log(node)))
+                start_learners(self._children, client, plan, self._count)
         except ClientError as error:
             raise BenchError(str(error)) from error
         self.tls = self._plan.client_tls

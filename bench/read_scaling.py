@@ -23,15 +23,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.cgroups import cgroup
+from bench.nodes import start_learners
 from bench.processes import cpu_s
 from bench.programs import BenchError
 from bench.recording import record
-from keelfs.admin.node import joining, local_plan
+from keelfs.admin.node import local_plan
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
-from keelfs.admin.node.processes import stop_child
 from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.base.background import spawn
 from keelfs.client.volume_url import parse_address
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
@@ -153,9 +152,7 @@ def cluster(home: Path, size: int, quota: float) -> Iterator[LocalPlan]:
         voters.start_servers()
         with voters.admin() as client:
             create_volume(client, VOLUME, {"store": f"file://{home}/objects", "backup_interval_s": 0})
-            for node in plan.nodes[VOTERS:]:
-                joining.add(client, plan.data(node), plan.settings(node))
-                stack.callback(stop_child, spawn(["server", "--data", str(plan.data(node))], plan.log(node)))
+            start_learners(stack, client, plan, VOTERS)
         with closing(Session(plan, plan.nodes[0], b"")) as session:
             _fill(session)
         for name, pid in local_plan.running(plan).items():

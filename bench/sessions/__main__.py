@@ -43,7 +43,7 @@ IDLE_SHARE: Final = 0.05
 LISTING_S: Final = 60.0
 PAUSE_S: Final = 3.0
 MOVE_S: Final = 15.0
-_RETURN_S: Final = 30.0  # after a failover, until all mounts have attached again
+_RETURN_S: Final = 30.0  # for so long after a failover, the real mount's pauses count
 _PHASES: Final = (
     "| phase | wall time | CPU of the leader | of the other nodes | of the mounts | longest call on the real mount |"
 )

@@ -384,7 +384,10 @@ class Sessions:
         if session.stream is not None:
             session.stream.end(REPLACED)
         session.stream = stream
-        (self._proxied.discard if stream.watcher is None else self._proxied.add)(session.id)
+        if stream.watcher is None:
+            self._proxied.discard(session.id)
+        else:
+            self._proxied.add(session.id)
         self.heard(session)
         if session.awaited:
             self._returned, self._returned_s = self._returned + 1, session.heard_s
