@@ -1,7 +1,7 @@
 """`python -m bench.maintenance`: verification, backup, dump, gc and fsck of one large node. Needs root, for cgroups.
 
 The server and the tools share a page cache of a quarter of the state. Meanwhile a client looks up cached names. A tenth of the
-files have an object, and the others are empty. The commands run with `nice`, as docs/operations/long-work.md advises on a
+files have an object, and the others are empty. The commands run with `chrt`, as docs/operations/long-work.md advises on a
 node's own machine. Exit code 1: fsck took more than 2 GiB, or a p99 was above three idle ones.
 """
 
@@ -35,7 +35,7 @@ from keelfs.protos import meta_pb2 as pb
 TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {
     "verify": ("cluster verify {url}", lambda said, files: True),
     "backup": ("volume backup run {url} --json", lambda said, files: json.loads(said)[0]["files"] == files),
-    "dump": ("volume dump {url} {home}/dump", lambda said, files: True),
+    "dump": ("volume dump {url} {scratch}/dump", lambda said, files: True),
     "gc": ("gc {url} --json", lambda said, files: json.loads(said)["live"]["objects"] == files // 10),
     "fsck": ("fsck {url} --json", lambda said, files: json.loads(said)["objects"] == files // 10),
 }
@@ -45,6 +45,7 @@ PROCESS_BYTES: Final = 256 << 20
 #: The state, and two copies of it for fsck.
 _DISK_BYTES_A_FILE: Final = 650
 _IDLE_S: Final = 10.0
+_STATE: Final = "meta/state/data.mdb"
 
 
 class Row(NamedTuple):
@@ -55,8 +56,13 @@ class Row(NamedTuple):
     cpu_s: float
     server_cpu_s: float
     peak_bytes: int
+    idle_p99_us: float  # just before the tool
     p50_us: float
     p99_us: float
+
+    @property
+    def slowdown(self) -> float:
+        return self.p99_us / self.idle_p99_us
 
 
 def _latencies(client: Client, cached: Sequence[pb.Request], goes_on: Callable[[], bool]) -> dict[str, float]:
@@ -81,64 +87,75 @@ def _watch_memory(tool: subprocess.Popen[bytes], sizes: list[int]) -> None:
         time.sleep(0.2)
 
 
-def _rows(home: Path, files: int, tools: Sequence[str], enter: Callable[[], None]) -> Iterator[Row]:
-    with server(home / "meta", enter) as (pid, address, admin):
+def fill(home: Path, files: int) -> None:
+    """Create the node and its store."""
+    with server(home / "meta") as (_, _, admin), closing(AdminClient(admin)) as client:
+        create_volume(client, "big", {"store": f"file://{home}/objects", "backup_interval_s": 0})
+    filled_volume.fill(home / "meta", "big", files // FILES_EACH, FILES_EACH, objects=home / "objects", hollow=True)
+
+
+def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
+    """Start the node with an empty page cache, and run one tool. Raises BenchError."""
+    shutil.rmtree(home / "objects/_backups", ignore_errors=True)  # so that a backup is a full one
+    with open(home / _STATE, "rb") as file:  # the cgroup must pay for each page
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    with (
+        limited(memory_bytes, home, 0) as enter,
+        server(home / "meta", enter) as (pid, address, admin),
+        tempfile.TemporaryDirectory(dir=home) as scratch,
+    ):
         client = Client(address, files // FILES_EACH)
         cached = [client.lookup() for _ in range(200)]
         client.ask(cached)
         until_s = time.monotonic() + _IDLE_S
-        yield Row("idle", _IDLE_S, 0, 0, 0, **_latencies(client, cached, lambda: time.monotonic() < until_s))
+        idle = _latencies(client, cached, lambda: time.monotonic() < until_s)
 
-        def run(name: str) -> Row:
-            arguments, is_right = TOOLS[name]
-            words = [word.format(url=f"keel://{address}/big", home=home) for word in arguments.split()]
-            command, sizes = ["nice", "-n", "19", sys.executable, "-m", "keelfs", *words, "--admin", admin], [0]
-            began_s, cpu_s, server_cpu_s = time.monotonic(), processes.children_cpu_s(), processes.cpu_s([pid])
-            with open(home / "said", "wb") as out:
-                environment = os.environ | {"TMPDIR": str(home)}
-                tool = subprocess.Popen(command, stdout=out, env=environment, preexec_fn=enter)
-            threading.Thread(target=_watch_memory, args=(tool, sizes), daemon=True).start()
-            try:
-                latencies = _latencies(client, cached, lambda: tool.poll() is None)
-            finally:
-                tool.kill()
-                tool.wait()
-            if tool.returncode or not is_right((home / "said").read_text(), files):
-                raise BenchError(f"{name} ended with {tool.returncode}: {(home / 'said').read_text()[-500:]}")
-            used = processes.children_cpu_s() - cpu_s, processes.cpu_s([pid]) - server_cpu_s
-            return Row(name, time.monotonic() - began_s, *used, max(sizes), **latencies)
-
-        for name in tools:
-            yield run(name)
-            (home / "dump").unlink(missing_ok=True)  # fsck needs the space
-            shutil.rmtree(home / "objects/_backups", ignore_errors=True)
+        (arguments, is_right), output = TOOLS[name], Path(scratch, "output")
+        words = [word.format(url=f"keel://{address}/big", scratch=scratch) for word in arguments.split()]
+        command, sizes = ["chrt", "--idle", "0", sys.executable, "-m", "keelfs", *words, "--admin", admin], [0]
+        began_s, cpu_s, server_cpu_s = time.monotonic(), processes.children_cpu_s(), processes.cpu_s([pid])
+        with open(output, "wb") as out:
+            tool = subprocess.Popen(command, stdout=out, env=os.environ | {"TMPDIR": scratch}, preexec_fn=enter)
+        threading.Thread(target=_watch_memory, args=(tool, sizes), daemon=True).start()
+        try:
+            latencies = _latencies(client, cached, lambda: tool.poll() is None)
+        finally:
+            tool.kill()
+            tool.wait()
+        if tool.returncode or not is_right(output.read_text(), files):
+            raise BenchError(f"{name} ended with {tool.returncode}: {output.read_text()[-500:]}")
+        used = processes.children_cpu_s() - cpu_s, processes.cpu_s([pid]) - server_cpu_s
+        return Row(name, time.monotonic() - began_s, *used, max(sizes), idle["p99_us"], **latencies)
 
 
-def measure(home: Path, files: int, tools: Sequence[str]) -> Iterator[str | Row]:
-    """The conditions, then the rows. Raises BenchError."""
-    needed = files * _DISK_BYTES_A_FILE // (1 if "fsck" in tools else 3)
-    if shutil.disk_usage(home).free < needed:
-        raise BenchError(f"{home} needs {needed >> 30} GiB of free space; choose another --home, or fewer --files")
-    with server(home / "meta") as (_, _, admin), closing(AdminClient(admin)) as client:
-        create_volume(client, "big", {"store": f"file://{home}/objects", "backup_interval_s": 0})
-    filled_volume.fill(home / "meta", "big", files // FILES_EACH, FILES_EACH, objects=home / "objects", hollow=True)
-    with open(home / "meta/state/data.mdb", "rb") as file:  # the cgroup must pay for each page
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        size = os.fstat(file.fileno()).st_size
-    memory = PROCESS_BYTES + size // 4
-    yield f"{files:,} files in {size >> 20:,} MiB, {memory >> 20:,} MiB of memory, {os.cpu_count()} cores.\n"
-    with limited(memory, home, 0) as enter:
-        yield from _rows(home, files, tools, enter)
-
-
-HEAD: Final = """| tool | time | CPU a file: command | server | memory of the command | cached lookup: p50 | p99 |
-|---|---|---|---|---|---|---|"""
+HEAD: Final = """| tool | time | CPU a file: command | server | memory of the command | cached lookup: p50 | p99 | idle p99 \
+| ratio |
+|---|---|---|---|---|---|---|---|---|"""
 
 
 def line(row: Row, files: int) -> str:
     cpu = [f"{seconds * 1e6 / files:.1f} µs" for seconds in (row.cpu_s, row.server_cpu_s)]
-    used = [f"{row.seconds:,.0f} s", *cpu, f"{row.peak_bytes >> 20} MiB"] if row.tool in TOOLS else [""] * 4
-    return f"| {' | '.join([row.tool, *used])} | {row.p50_us / 1000:.2f} ms | {row.p99_us / 1000:.2f} ms |"
+    latencies = [f"{us / 1000:.2f} ms" for us in (row.p50_us, row.p99_us, row.idle_p99_us)]
+    ratio = f"{row.slowdown:.1f}" + (", **missed**" if row.slowdown > SLOWDOWN_MAX else "")
+    return f"| {' | '.join([row.tool, f'{row.seconds:,.0f} s', *cpu, f'{row.peak_bytes >> 20} MiB', *latencies, ratio])} |"
+
+
+def run(home: Path, files: int, tools: Sequence[str]) -> Iterator[tuple[str, list[Row]]]:
+    """After each tool: the table and its rows, with those of earlier runs in `home`. Raises BenchError."""
+    if not (results := home / "rows.json").exists():
+        needed = files * _DISK_BYTES_A_FILE // (1 if "fsck" in tools else 3)
+        if shutil.disk_usage(home).free < needed:
+            raise BenchError(f"{home} needs {needed >> 30} GiB of free space; choose another --home, or fewer --files")
+        fill(home, files)
+        results.write_text("{}")
+    rows = {name: Row(*row) for name, row in json.loads(results.read_text()).items()}
+    size = (home / _STATE).stat().st_size
+    memory = PROCESS_BYTES + size // 4
+    conditions = f"{files:,} files in {size >> 20:,} MiB, {memory >> 20:,} MiB of memory, {os.cpu_count()} cores.\n"
+    for name in tools:
+        rows[name] = measure(home, files, name, memory)
+        results.write_text(json.dumps(rows))
+        yield "\n".join([conditions, HEAD, *(line(rows[one], files) for one in TOOLS if one in rows)]), list(rows.values())
 
 
 def main() -> int:
@@ -146,19 +163,23 @@ def main() -> int:
     parser.add_argument(
         "--files", type=int, default=100_000_000, help=f"each takes up to {_DISK_BYTES_A_FILE} bytes of the disk"
     )
-    parser.add_argument("--tools", nargs="+", choices=TOOLS, default=["verify", "backup", "gc", "fsck"])
+    parser.add_argument("--tools", nargs="*", choices=TOOLS, default=["verify", "backup", "gc", "fsck"])
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
+    parser.add_argument("--keep", action="store_true", help="keep the node and the rows, for a later run with other tools")
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     args = parser.parse_args()
-    files, lines, rows = args.files // FILES_EACH * FILES_EACH, [], []
-    with tempfile.TemporaryDirectory(prefix="keelfs-maintenance-", dir=args.home) as home:
-        for one in measure(Path(home), files, args.tools):
-            lines.append(line(one, files) if isinstance(one, Row) else f"{one}\n{HEAD}")
-            rows += [one] if isinstance(one, Row) else []
-            print(lines[-1], flush=True)
+    files, is_missed = args.files // FILES_EACH * FILES_EACH, False
+    (home := Path(args.home, f"keelfs-maintenance-{files}")).mkdir(exist_ok=True)
+    try:
+        for table, rows in run(home, files, args.tools):
+            print(table, end="\n\n", flush=True)
             if args.record:  # each row takes up to an hour, and a later one may fail
-                record("maintenance", "\n".join(lines))
-    return int(any(row.peak_bytes > FSCK_BYTES_MAX or row.p99_us > SLOWDOWN_MAX * rows[0].p99_us for row in rows))
+                record("maintenance", table)
+            is_missed = any(row.peak_bytes > FSCK_BYTES_MAX or row.slowdown > SLOWDOWN_MAX for row in rows)
+    finally:
+        if not (args.keep and (home / "rows.json").exists()):
+            shutil.rmtree(home)
+    return int(is_missed)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,8 @@ from keelfs.raft.membership import Membership
 
 _log = get_logger(__name__)
 
-PIECE_BYTES: Final = 1 << 20
+#: Of a state image. The event loop copies each piece several times, and mounts wait meanwhile.
+PIECE_BYTES: Final = 128 << 10
 PROGRESS_S: Final = 1.0
 DIGEST_WAIT_DEFAULT_S: Final = 30.0
 
