@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import FsError
@@ -29,6 +28,7 @@ from keelfs.tls.ca_rotation import add_ca, drop_ca, reissue
 from keelfs.tls.certificate_expiry import REMIND_S
 from keelfs.tls.certificates import load_certificates, make_ca, make_client, renew
 from tests.access.granted import Site, secured
+from tests.logs import capture_logs
 from tests.metaserver.stream_peer import Peer
 from tests.waiting import until
 

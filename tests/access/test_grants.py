@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from structlog.testing import capture_logs
 
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine
@@ -22,6 +21,7 @@ from keelfs.metaserver.access import policy as policies
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.logs import capture_logs
 
 IDS = st.lists(st.integers(0, 3), min_size=1, unique=True).map(tuple)
 WHO = (

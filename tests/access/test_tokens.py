@@ -15,7 +15,6 @@ from typing import Any
 
 import jwt
 import pytest
-from structlog.testing import capture_logs
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session import terms
@@ -31,6 +30,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import LEASE_MAX_S
 from keelfs.tls.certificates import make_client, make_missing
 from tests.access.granted import Site, secured
+from tests.logs import capture_logs
 from tests.long_leases import open_with_long_leases
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import structlog
 
 from keelfs.base.log import get_logger
+from tests.logs import capture_logs
 
 TALKS = """
 import logging
@@ -74,3 +76,12 @@ def test_a_program_may_use_the_generic_wrapper_of_structlog() -> None:
 def test_json_lines() -> None:
     record = json.loads(_stderr_of("configure_logs('info', 'json', None)"))
     assert (record["event"], record["level"]) == ("99% full", "warning")
+
+
+def test_a_test_does_not_capture_what_the_thread_of_an_earlier_one_logs() -> None:
+    with ThreadPoolExecutor(1) as earlier:
+        earlier.submit(bool).result()
+        with capture_logs() as records:
+            earlier.submit(get_logger("keelfs.test").debug, "no node accepts the session").result()
+            get_logger("keelfs.test").debug("own")
+    assert [one["event"] for one in records] == ["own"]

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, SUPERUSER, mount
-from structlog.testing import capture_logs
 from test_filesystem_names import answer, at_once
 
 from keelfs.base.errors import FsError
@@ -20,6 +19,7 @@ from keelfs.client.files.idle_changes import UNANSWERED_MAX
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import IMMUTABLE_FL, AttrChanges, Caller, member
 from keelfs.protos import meta_pb2 as pb
+from tests.logs import capture_logs
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 from lease_scene import Mount, Scene, scene
 from local_mount import USER
-from structlog.testing import capture_logs
 from test_filesystem_files import close, write
 from test_filesystem_names import answer
 
@@ -29,6 +28,7 @@ from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from tests.logs import capture_logs
 from tests.waiting import until
 
 OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x"))

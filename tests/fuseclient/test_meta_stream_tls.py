@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 from fake_meta_service import FakeMeta
-from structlog.testing import capture_logs
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
@@ -25,6 +24,7 @@ from keelfs.protocol.client_stream import names_a_node
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node, renew
+from tests.logs import capture_logs
 from tests.waiting import until
 
 QUICK = Timeouts(attach_s=5.0, close_s=0.5)

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 
 from keelfs.api.options import config_of
 from keelfs.cli.commands.cache_options import CacheOptions
@@ -22,6 +21,7 @@ from keelfs.client.group.records import Records
 from keelfs.client.group.relay import Transfer
 from keelfs.csi.mount_options import Options
 from tests.group.group_scene import BLOCK, Scene, entry_of, impatient, intercept
+from tests.logs import capture_logs
 from tests.waiting import until
 
 #: Gets the offset of some bytes in their direction of a connection, and returns what goes on in their place.
