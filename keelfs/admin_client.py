@@ -141,10 +141,11 @@ class AdminClient:
 
     # dumps
 
-    def dump(self, volume: str, path: bytes, backup: str = "", base: str = "") -> Iterator[bytes]:
+    def dump(self, volume: str, path: bytes, backup: str = "", base: str = "", position: bytes = b"") -> Iterator[bytes]:
         """A dump of a volume or of a directory in it, piece by piece. With `backup`: the records of its snapshot,
-        if possible only those that have changed since the backup `base`."""
-        for piece in self._pieces("Dump", admin_pb2.DumpRequest(volume=volume, path=path, backup=backup, base=base)):
+        if possible only those that have changed since the backup `base`. `position`: where that one was interrupted."""
+        request = admin_pb2.DumpRequest(volume=volume, path=path, backup=backup, base=base, position=position)
+        for piece in self._pieces("Dump", request):
             yield piece.data
 
     def backup_snapshots(self, volume: str, *, create: Sequence[str] = (), delete: Sequence[str] = ()) -> dict[str, float]:

@@ -1868,6 +1868,7 @@ class DumpRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
     """below the volume's root; empty = all of it"""
@@ -1875,6 +1876,8 @@ class DumpRequest(_message.Message):
     """dump the snapshot of this backup instead of the present state, as Records"""
     base: _builtins.str
     """with `backup`: if possible, only the changes since this backup"""
+    position: _builtins.bytes
+    """with `base`: the last Records.position of that backup, if it is unfinished"""
     def __init__(
         self,
         *,
@@ -1882,10 +1885,11 @@ class DumpRequest(_message.Message):
         path: _builtins.bytes = ...,
         backup: _builtins.str = ...,
         base: _builtins.str = ...,
+        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "base", b"base", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "base", b"base", "path", b"path", "position", b"position", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

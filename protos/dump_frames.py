@@ -64,8 +64,9 @@ class FrameWriter:
         return _HEAD.pack(kind, len(body), self._crc) + body
 
 
-def frames(read: Callable[[int], bytes], known: int = VERSION) -> Iterator[Frame]:
-    """Every frame, the END last. `read(n)` gives n bytes, fewer only at the end. Raises DumpDamaged."""
+def frames(read: Callable[[int], bytes], known: int = VERSION, *, has_end: bool = True) -> Iterator[Frame]:
+    """Every frame, the END last. `read(n)` gives n bytes, fewer only at the end. Without `has_end`, the file may end
+    after any frame. Raises DumpDamaged."""
     start = read(_START.size)
     if len(start) < _START.size or not start.startswith(MAGIC):
         raise DumpDamaged("it is no dump of a KeelFS volume")
@@ -75,6 +76,8 @@ def frames(read: Callable[[int], bytes], known: int = VERSION) -> Iterator[Frame
     at, crc, kind = _START.size, 0, 0
     while kind != END:
         head = read(_HEAD.size)
+        if not head and not has_end:
+            return
         if len(head) < _HEAD.size:
             raise DumpDamaged(f"it was cut: it ends at byte {at + len(head)}, in the middle")
         before, (kind, length, wanted) = kind, _HEAD.unpack(head)

@@ -38,6 +38,7 @@ class Header(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """of this dump and no other"""
     volume: _builtins.str
@@ -59,6 +60,8 @@ class Header(_message.Message):
     """with Records: the backup that they change; empty = this is a full backup"""
     root: _builtins.int
     """with Records: the inode of the volume's root"""
+    position: _builtins.bytes
+    """with `base`: that backup is unfinished, and its records from here on come first"""
     @_builtins.property
     def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___Origin]:
         """where the objects of slices are, by the upper 16 bits of a slice's number"""
@@ -78,10 +81,11 @@ class Header(_message.Message):
         release: _builtins.str = ...,
         base: _builtins.str = ...,
         root: _builtins.int = ...,
+        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "cluster_id", b"cluster_id", "id", b"id", "index", b"index", "nodes_max", b"nodes_max", "now_ns", b"now_ns", "origins", b"origins", "path", b"path", "release", b"release", "root", b"root", "settings_json", b"settings_json", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "cluster_id", b"cluster_id", "id", b"id", "index", b"index", "nodes_max", b"nodes_max", "now_ns", b"now_ns", "origins", b"origins", "path", b"path", "position", b"position", "release", b"release", "root", b"root", "settings_json", b"settings_json", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -433,21 +437,26 @@ Global___Digests: _TypeAlias = Digests  # noqa: Y015
 
 @_typing.final
 class Records(_message.Message):
-    """What a backup with a snapshot has in place of a Batch: changes to keys of the state (docs/internals/keyspace.md), in order."""
+    """What a backup with a snapshot has in place of a Batch: changes to keys of the state (docs/internals/keyspace.md), in order.
+    `position`: of a full backup, where its walk resumes after these records; empty if it cannot.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     RECORDS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    position: _builtins.bytes
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___Record] | None = ...,
+        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,7 +79,8 @@ class Dumps:
         try:
             async with self._snapshot(leader_state, volume, top.ino, request.backup) as number:
                 base = request.base[: wire.PATH_BYTES_MAX].encode().hex()
-                arguments = (volume.name, request.path.hex(), resources.cluster_id(), str(number), base)
+                position = request.position[: wire.PATH_BYTES_MAX].hex()
+                arguments = (volume.name, request.path.hex(), resources.cluster_id(), str(number), base, position)
                 async with contextlib.aclosing(self._output("the dump", "dumper", *arguments)) as output:
                     async for data in output:
                         yield admin_pb2.DumpPiece(data=data)

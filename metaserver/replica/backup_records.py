@@ -3,13 +3,17 @@ backup, its *base*. A restore applies them in order, and dumps the result (keelf
 
 Two snapshots read different values of a key only if a version is saved under a snapshot between them, and those versions are
 listed. New entries are the exception; their cookies show them. So the work is in proportion to the changes.
+
+A full backup can resume at a *position*: the entries that lead from the root to the one in progress, each as its directory
+and its cookie. It then repeats the records of those entries, which is harmless.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Final
 
 from keelfs.core import codec, keys, reads
@@ -31,22 +35,29 @@ from keelfs.protos.dump_pb2 import End, Header, Records
 _Record = tuple[bytes, bytes | None, bool]
 
 _BATCH_BYTES: Final = 256 << 10
+_LEVEL: Final = struct.Struct(">QQ")
+_LEVELS_MAX: Final = 256  # of a position. A walk that resumes repeats the whole tree below the last one
 #: The other keys that snapshots keep follow from these.
 _DUMPED: Final = keys.INODE + keys.LISTING + keys.CHUNK + keys.XATTR + keys.TREE
 
 
-def file_of(txn: ReadTxn, about: Header, snapshot: Snapshot, since: str) -> Iterator[bytes]:
+def file_of(txn: ReadTxn, about: Header, snapshot: Snapshot, since: str, position: bytes = b"") -> Iterator[bytes]:
     """The backup, in pieces: an increment of the backup `since` if possible, or else a full one. Completes `about`. `txn` has
-    the present state, and may advance between two pieces. Raises CorruptState, ValueError."""
+    the present state, and may advance between two pieces. With `position`, the backup `since` was interrupted there, and its
+    remaining records come first. Raises CorruptState, ValueError."""
     base = backup_state.snapshot_of(txn, reads.volume(txn, snapshot.volume), since) if since else None
     if base is None or not catalog.head(txn, base.volume, catalog.ANYWHERE).untracked < base.version < snapshot.version:
-        base, since = None, ""
-    about.base, about.root = since, snapshot.directory
+        base, since, position = None, "", b""
+    about.base, about.position, about.root = since, position, snapshot.directory
+    full = _Walk(txn, base or snapshot, None, position)
+    rest = full.records() if base is None or position else ()
+    changes = _Walk(txn, snapshot, base).records() if base is not None else ()
     writer, batch, size, count = dump_frames.FrameWriter(), Records(), 0, 1
     yield writer.start(dump_frames.OF_RECORDS) + writer.frame(dump_frames.HEADER, about.SerializeToString())
     add = batch.records.add
-    for key, value, is_prefix in _Walk(txn, snapshot, base).records():
+    for key, value, is_prefix in chain(rest, changes):
         if size >= _BATCH_BYTES:
+            batch.position = full.position()
             yield writer.frame(dump_frames.BATCH, batch.SerializeToString())
             batch, size, count = Records(), 0, count + 1
             add = batch.records.add
@@ -63,14 +74,28 @@ def file_of(txn: ReadTxn, about: Header, snapshot: Snapshot, since: str) -> Iter
 class _Walk:
     """Yields the records. Only the inode key of a removed inode is emptied. Its other keys stay, unless it comes back."""
 
-    def __init__(self, txn: ReadTxn, snapshot: Snapshot, base: Snapshot | None) -> None:
+    def __init__(self, txn: ReadTxn, snapshot: Snapshot, base: Snapshot | None, position: bytes = b"") -> None:
+        if len(position) % _LEVEL.size:
+            raise ValueError("the position of the unfinished backup is invalid")
+        self._first_cookies: dict[int, int] = dict(_LEVEL.iter_unpack(position))  # by directory
+        self._path: list[bytes] = []  # the keys of the entries in progress
         self._txn = Paged(txn)
         self._snapshot = snapshot
         view = SnapshotView(txn, snapshot)
-        self._view, self._inode = Paged(view), view.inode
+        self._view, self._inode, self._exists = Paged(view), view.inode, view.exists
         self._base = base
         self._linked: set[int] = set()  # files with several names that are done
         self._has_directory = lru_cache(4096)(self._leads_to_root)
+
+    def position(self) -> bytes:
+        """From here, another walk yields the last record and all later ones. Empty outside the tree, and once the snapshot is
+        deleted, because records may be missing then."""
+        levels = self._path[:_LEVELS_MAX] if self._exists() else []
+        return b"".join([_LEVEL.pack(keys.number_at(key), keys.number_at(key, 9)) for key in levels])
+
+    def _listing(self, ino: int) -> Iterator[tuple[bytes, bytes]]:
+        first = self._first_cookies.get(ino)
+        return self._view.scan(keys.listings(ino), keys.listing(ino, first - 1) if first else b"")
 
     def records(self) -> Iterator[_Record]:
         txn, volume = self._txn, self._snapshot.volume
@@ -81,7 +106,7 @@ class _Walk:
                 yield key, value, False
         if self._base is None:
             yield from self._whole(*self._load(self._snapshot.directory))
-            yield from self._entries(self._view.scan(keys.listings(self._snapshot.directory)))
+            yield from self._entries(self._listing(self._snapshot.directory))
         else:
             before = SnapshotView(txn, self._base)
             for key in self._changed_keys(self._base):
@@ -136,9 +161,10 @@ class _Walk:
 
     def _entries(self, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[_Record]:
         """These entries, and everything below them that the base lacks."""
-        stack = [entries]
+        stack, self._path = [entries], [b""]
         while stack:
             for key, value in stack[-1]:
+                self._path[-1] = key
                 yield key, value, False
                 ino = codec.entry_ino(value)
                 if ino in self._linked or self._is_in_base(ino):
@@ -148,10 +174,12 @@ class _Walk:
                 if ancestors.has_links(inode):
                     self._linked.add(ino)
                 elif inode.is_dir:
-                    stack.append(self._view.scan(keys.listings(ino)))
+                    stack.append(self._listing(ino))
+                    self._path.append(b"")
                     break
             else:
                 stack.pop()
+                self._path.pop()
 
     def _is_in_base(self, ino: int) -> bool:
         """False if in doubt. An inode that got a new name has changed, so its history lists the snapshots that contain it."""

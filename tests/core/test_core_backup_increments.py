@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from core_world import World
@@ -51,13 +53,22 @@ class Series:
     def back_up(self, snapshot: catalog.Snapshot | None = None, pause: Callable[[], object] = bool) -> Backup:
         """Also compares the restored backup with a dump. Calls `pause` after each piece."""
         snapshot = snapshot or self.begin()
-        pieces = backup_records.file_of(self, Header(), snapshot, self.last.name if self.last else "")
+        since = (self.last.name, bytes.fromhex(self.last.position)) if self.last else ("", b"")
+        pieces = backup_records.file_of(self, Header(), snapshot, *since)
         pieces = ((pause(), piece)[1] for piece in pieces)
         self.last = backups.save(self.store, "v", pieces, 0, snapshot.name.decode().removeprefix("backup-"), self.last)
         view = SnapshotView(self.world.txn, snapshot)
         wanted = tree_dump.file_of(view, Header(), reads.getattr(view, self.world.root))
         assert contents(merging.dump_of(self.store, self.last)) == contents(wanted)
         return self.last
+
+    def interrupt(self, pieces: int) -> bool:
+        """Lose the server after so many pieces; the next backup resumes. False if the backup was shorter."""
+        with suppress(ClientError):
+            self.back_up(pause=Mock(side_effect=[*[None] * pieces, ClientError("the server is gone")]))
+            return False
+        self.last = [None, *backups.unfinished(self.store, "v")][-1]
+        return True
 
 
 def contents(pieces: Iterator[bytes]) -> list[dump_frames.Frame]:
@@ -149,3 +160,75 @@ def test_a_restore_names_the_missing_link_before_it_loads_anything(tmp_path: Pat
     series.store.delete([f"{first.start}r0"])
     with pytest.raises(ClientError, match=f"{first.name} is damaged or missing"):
         next(merging.dump_of(series.store, second))
+
+
+@pytest.fixture
+def tiny_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_records, "_BATCH_BYTES", 1)
+    monkeypatch.setattr(backups, "PART_BYTES", 400)
+
+
+@pytest.mark.usefixtures("tiny_parts")
+@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60)]])
+def test_a_backup_that_resumes_among_changes_equals_a_dump(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_records, "_LEVELS_MAX", 1 if seed % 3 == 1 else 256)
+    run, resumed = Run(seed), 0
+    for attempt in range(4):
+        series = Series(run.world, tmp_path / str(attempt))
+        for _ in range(40):
+            run.step()
+        for _ in range(3):
+            series.interrupt(run.random.randrange(10, 25))
+            for _ in range(run.random.choice([0, 5])):
+                run.step()
+        resumed += series.back_up(pause=lambda: run.random.random() < 0.05 and run.step()).interruptions
+        series.back_up()
+    assert resumed or seed > 1
+
+
+def interrupted_late(place: Path) -> Series:
+    """After more than four of five directories."""
+    world = World()
+    for name in b"abcde":
+        folder = mkdir(world, world.root, bytes([name]))
+        world.apply(*[e.Item(0, 0, 0, e.Create(folder, b"%d" % one, 0o644, 0, True, ROOT)) for one in range(10)])
+    series = Series(world, place)
+    assert series.interrupt(110)
+    return series
+
+
+@pytest.mark.usefixtures("tiny_parts")
+def test_a_backup_that_resumes_writes_only_the_rest_and_counts_as_a_full_one(tmp_path: Path) -> None:
+    series = interrupted_late(tmp_path)
+    made = series.back_up()
+    assert (made.base, made.interruptions) == ("", 1)
+    assert made.size < made.chain[0].size / 3
+    assert backups.may_extend(made)
+    backups.remove(series.store, "v", [made])
+    assert not list(series.store.list("_backups/"))
+
+
+@pytest.mark.usefixtures("tiny_parts")
+def test_an_interrupted_link_that_has_lost_its_last_frames_is_not_restored(tmp_path: Path) -> None:
+    series = interrupted_late(tmp_path)
+    made = series.back_up()
+    series.store.put(backups.part_keys("v", made.chain[0])[-1], [b""])
+    with pytest.raises(ClientError, match=f"{made.chain[0].name} is damaged or missing"):
+        next(merging.dump_of(series.store, made))
+
+
+@pytest.mark.usefixtures("tiny_parts")
+@pytest.mark.parametrize("removed", ["r0", "unfinished"])
+def test_a_backup_fails_if_the_attempt_that_it_continues_is_removed_meanwhile(tmp_path: Path, removed: str) -> None:
+    series = interrupted_late(tmp_path)
+    with pytest.raises(ClientError, match="was deleted"):
+        series.back_up(pause=lambda: series.store.delete([f"{series.last.start}{removed}"]))
+    assert not backups.find(series.store)
+
+
+@pytest.mark.usefixtures("tiny_parts")
+def test_a_server_that_ignores_the_position_makes_no_backup(tmp_path: Path) -> None:
+    series = interrupted_late(tmp_path)
+    pieces = backup_records.file_of(series, Header(), series.begin(), series.last.name)
+    with pytest.raises(ClientError, match="cannot resume"):
+        backups.save(series.store, "v", pieces, 0, backups.new_name(0), series.last)

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 
 from keelfs.admin.backup import backup_rounds, backups, dump_file, merging
 from keelfs.admin.backup.backup_rounds import Rounds
@@ -22,7 +21,8 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectDenied
 from keelfs.objects.purge import purge_volume
 from keelfs.protos import admin_pb2, changelog_pb2, dump_frames
-from keelfs.protos.dump_pb2 import Batch, End, Header, Node
+from keelfs.protos.dump_pb2 import Batch, End, Header, Node, Records
+from tests.logs import capture_logs
 from tests.waiting import wait_for
 
 HOUR = 3600.0
@@ -112,7 +112,7 @@ class Cluster:
             self.found.settings_json = json.dumps(json.loads(self.found.settings_json) | self.noted[name])
         return self.found
 
-    def dump(self, volume: str, path: bytes, backup: str = "", base: str = "") -> Iterator[bytes]:
+    def dump(self, volume: str, path: bytes, backup: str = "", base: str = "", position: bytes = b"") -> Iterator[bytes]:
         self.dumps += 1
         return pieces(dump(self.dumps, 0 if base else 300, dump_frames.OF_RECORDS if backup else dump_frames.VERSION, base))
 
@@ -428,3 +428,28 @@ def test_a_round_that_fails_is_repeated_soon(monkeypatch: pytest.MonkeyPatch) ->
             wait_for(lambda: len(logs) >= 2, "a second round")
         finally:
             rounds.stop()
+
+
+@pytest.mark.parametrize(("hour", "count", "resumes"), [(3, 24, True), (30, 24, False), (3, 1, False)])
+def test_a_round_continues_an_interrupted_backup_and_then_releases_its_snapshot(
+    store: LocalDir, monkeypatch: pytest.MonkeyPatch, hour: int, count: int, resumes: bool
+) -> None:
+    def records(volume: str, path: bytes, backup: str, base: str, position: bytes) -> Iterator[bytes]:
+        writer, header = dump_frames.FrameWriter(), Header(base=base, position=position)
+        yield writer.start(dump_frames.OF_RECORDS) + writer.frame(dump_frames.HEADER, header.SerializeToString())
+        yield writer.frame(dump_frames.BATCH, Records(position=position + b"+").SerializeToString())
+        if cluster.now_s == hour * HOUR:
+            assert position == (b"++" if resumes else b"")
+            yield writer.frame(dump_frames.END, b"")
+
+    cluster = WithSnapshots(store)
+    monkeypatch.setattr(backups, "PART_BYTES", 1)
+    monkeypatch.setattr(cluster, "dump", records)
+    assert all("cut" in cluster.round_at(failing) for failing in (1, 2))
+    assert (list(cluster.snapshots.values()), backups.find(store)) == ([HOUR], [])
+    cluster.set_volume("v", json.dumps({"backup_count": count}))
+    assert not cluster.round_at(hour)
+    [made] = backups.find(store)
+    assert (len(made.chain), backups.damaged_link(store, made)) == (3 if resumes else 1, "")
+    assert (set(cluster.snapshots), links(store)) == ({made.name}, {link.name for link in made.chain})
+    assert not backups.unfinished(store, "v")

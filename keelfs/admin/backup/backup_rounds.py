@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import os
 import subprocess
 import sys
@@ -149,11 +150,12 @@ def _back_up(
                 return Done(volume.name, None, 0, "")
         try:
             base, damage = _base(volume, store, prefix)
-            made = _save(client, volume, store, prefix, now_s, base, advance)
+            made = _save(client, volume, store, prefix, now_s, base or _resumable(client, volume, store, prefix), advance)
         except ClientError:
             with suppress(ClientError):  # a lower count must free space also when a disk is too full for a new backup
                 _prune(client, volume, store, prefix)
             raise
+        _remove_unfinished(client, volume.name, store, made)
         return Done(volume.name, made, _prune(client, volume, store, prefix), damage)
 
 
@@ -170,6 +172,23 @@ def _base(volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> tuple[Ba
         why = f"the metadata of {link} is damaged or missing, so a full backup was made"
         return None, f"{why}; these cannot be restored: {lost}"
     return found[-1] if found and _count(volume) > 1 and backups.may_extend(found[-1]) else None, ""
+
+
+def _resumable(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> Backup | None:
+    """An unfinished backup that still has its snapshot and its parts. One that cannot be finished is given up after a day."""
+    if not volume.can_snapshot or _count(volume) == 1 or not (found := backups.unfinished(store, prefix)):
+        return None
+    last = found[-1]
+    is_recent = client.backup_snapshots(volume.name).get(last.name, math.inf) < backups.ABANDONED_S
+    return last if is_recent and backups.may_extend(last) and not backups.damaged_link(store, last) else None
+
+
+def _remove_unfinished(client: AdminClient, volume: str, store: ObjectStore, made: Backup) -> None:
+    """Remove the attempts that a new backup has continued or overtaken, with their snapshots."""
+    newest = max([link.name for link in made.chain], default="")
+    if old := [one for one in backups.unfinished(store, made.prefix) if one.name <= newest]:
+        backups.remove(store, made.prefix, old)
+        _release(client, volume, store, made.prefix, {link.name for one in old for link in one.chain})
 
 
 def _prune(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, prefix: str) -> int:
@@ -202,24 +221,26 @@ def _save(
     base: Backup | None,
     advance: Callable[[int, int], None],
 ) -> Backup:
-    def dump(*backup: str) -> Iterator[bytes]:
-        for piece in client.dump(volume.name, b"", *backup):
+    def counted(pieces: Iterator[bytes]) -> Iterator[bytes]:
+        for piece in pieces:
             advance(len(piece), 0)
             yield piece
 
     if not volume.can_snapshot:
-        return backups.save(store, prefix, dump(), now_s)
+        return backups.save(store, prefix, counted(client.dump(volume.name, b"")), now_s)
     name = backups.new_name(now_s)
     try:
         client.backup_snapshots(volume.name, create=[name])
-        made = backups.save(store, prefix, dump(name, base.name if base else ""), now_s, name, base)
+        since = (base.name, bytes.fromhex(base.position)) if base is not None else ("", b"")
+        made = backups.save(store, prefix, counted(client.dump(volume.name, b"", name, *since)), now_s, name, base)
         if name not in client.backup_snapshots(volume.name):
             backups.remove(store, prefix, [made])
             raise ClientError(f"backup {name} took so long that it lost its snapshot to another backup command; try again")
         return made
     except ClientError:
         with suppress(ClientError):  # the first error is the one to report
-            _release(client, volume.name, store, prefix, [name])
+            if (kept := _resumable(client, volume, store, prefix)) is None or kept.name != name:
+                _release(client, volume.name, store, prefix, [name])
         raise
 
 

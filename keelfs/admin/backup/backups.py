@@ -3,12 +3,16 @@
     _backups/<prefix>/<time>_<id>/r<number>     the records of a backup that has a snapshot, in parts
     _backups/<prefix>/<time>_<id>/<number>      or else a dump, in parts
     _backups/<prefix>/<time>_<id>/complete      written last: a description of the backup, as JSON
+    _backups/<prefix>/<time>_<id>/unfinished    until then, for a full backup: the same, as of its last part
 
 `prefix` is that of the volume's objects, and no volume can be called _backups. Parts limit the memory use.
 
 A *full* backup has all records, an *increment* those that have changed since the backup before. A backup's *chain* lists the
 *links* that a restore needs: a full backup, and the increments up to its own. Removing a backup removes `complete`. Its parts
 stay while a chain lists them. Other parts without `complete` are being written, and are removed after a day without a new one.
+
+The next backup continues an interrupted full one: its link has the missing records, and then the changes since. Each attempt
+writes parts under its own name, so an earlier one that is still running cannot damage it.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from keelfs.base.errors import ClientError
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_frames import DumpDamaged
-from keelfs.protos.dump_pb2 import End, Header
+from keelfs.protos.dump_pb2 import End, Header, Records
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -51,9 +55,12 @@ _PARTS_MAX: Final = 1 << 20
 _TIME_MAX_S: Final = 1 << 37
 _DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
+_UNFINISHED: Final = "unfinished"
+_DESCRIPTIONS: Final = (_COMPLETE, _UNFINISHED)
+_NEWER_FIELDS: Final = ("keeps_data", "base", "chain", "interruptions", "position")
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _NAME: Final = "[0-9]{8}T[0-9]{6}Z_[0-9a-f]{8}"
-_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|r?[0-9]+)")
+_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|r?[0-9]+)")
 
 
 class Link(NamedTuple):
@@ -82,6 +89,8 @@ class Backup:
     keeps_data: bool = False  # it was dumped from a snapshot, which exists as long as the backup
     base: str = ""  # the backup of which it is an increment
     chain: tuple[Link, ...] = ()  # empty for a dump
+    interruptions: int = 0  # so many links at the start of the chain have no END frame
+    position: str = ""  # of an unfinished backup: where it resumes, in hexadecimal
 
     @property
     def start(self) -> str:
@@ -94,67 +103,105 @@ def new_name(now_s: float) -> str:
 
 
 def save(
-    store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float, snapshot: str = "", base: Backup | None = None
+    store: ObjectStore, prefix: str, pieces: Iterable[bytes], now_s: float, snapshot: str = "", previous: Backup | None = None
 ) -> Backup:
     """Store a dump that comes in pieces, and verify it on the way. With `snapshot`, the `new_name` under which the backup's
-    snapshot was created, the pieces hold records; they may be an increment of `base`. Raises ObjectStoreError, ClientError."""
+    snapshot was created, the pieces hold records. They may be an increment of `previous`, or finish it.
+    Raises ObjectStoreError, ClientError."""
     spool, number = _Spool(pieces), 1 + max([one.number for one in find(store, prefix)], default=0)
-    name = snapshot or new_name(now_s)
-    header, end, start, size, checksums = Header(), End(), f"{FOLDER}/{prefix}/{name}/", 0, list[int]()
+    link = Link(snapshot or new_name(now_s), 0, ())
     try:
-        for frame in dump_frames.frames(spool.read, dump_frames.OF_RECORDS if snapshot else dump_frames.VERSION):
-            if frame.kind == dump_frames.HEADER:
-                header = Header.FromString(frame.message)
-            elif frame.kind == dump_frames.END:
-                end = End.FromString(frame.message)
-            if spool.taken >= PART_BYTES or frame.kind == dump_frames.END:
-                part = b"".join(spool.take())
-                store.put(f"{start}{'r' if snapshot else ''}{len(checksums)}", [part])
-                size += len(part)
-                checksums.append(zlib.crc32(part))
+        frames = dump_frames.frames(spool.read, dump_frames.OF_RECORDS if snapshot else dump_frames.VERSION)
+        header = Header.FromString(next(frames).message)
+        previous = previous if header.base else None
+        if previous is not None and header.position.hex() != previous.position:
+            advice = f"upgrade it, or delete {previous.start}{_UNFINISHED} from the store"
+            raise ClientError(f"the server cannot resume backup {previous.name}; {advice}")
+        earlier = previous.chain if previous is not None else ()
+        made = Backup(link.name, prefix, header.volume, header.index, now_s, 0, 0, 0, 0, 0, number, bool(snapshot))
+        for kind, message in frames:
+            if spool.taken < PART_BYTES and kind != dump_frames.END:
+                continue
+            part = b"".join(spool.take())
+            store.put(f"{made.start}{'r' if snapshot else ''}{len(link.checksums)}", [part])
+            link = Link(link.name, link.size + len(part), (*link.checksums, zlib.crc32(part)))
+            if snapshot and kind == dump_frames.BATCH and (position := Records.FromString(message).position.hex()):
+                # `unfinished` keeps the first attempt's name, because the position refers to its snapshot.
+                chain = (*earlier, link)
+                _describe(store, replace(previous or made, chain=chain, interruptions=len(chain), position=position))
+        end = End.FromString(message)
     except (DumpDamaged, DecodeError) as error:
         raise ClientError(f"the server sent an incomplete or damaged dump: {error}") from error
-    earlier = base.chain if base is not None and header.base else ()
-    chain = (*earlier, Link(name, size, tuple(checksums))) if snapshot else ()
-    counts = end.files, end.directories, end.bytes, len(checksums), size
-    made = Backup(name, prefix, header.volume, header.index, now_s, *counts, number, bool(snapshot), header.base, chain)
-    fields = asdict(made)
-    if not snapshot:
-        # Release 0.2.0 ignores a backup with a field that it does not know.
-        del fields["keeps_data"], fields["base"], fields["chain"]
-    store.put(f"{start}{_COMPLETE}", [json.dumps(fields).encode()])
-    if earlier and header.base not in names(store, prefix):  # `remove` may not have seen this chain
-        remove(store, prefix, [made])
-        raise ClientError(f"backup {header.base} was deleted while the next one was made; try again")
+    made = replace(made, files=end.files, directories=end.directories, bytes=end.bytes)
+    made = replace(made, parts=len(link.checksums), size=link.size, chain=(*earlier, link) if snapshot else ())
+    return _complete(store, made, previous)
+
+
+def _complete(store: ObjectStore, made: Backup, previous: Backup | None) -> Backup:
+    if previous is not None:
+        made = replace(made, base="" if previous.position else previous.name, interruptions=previous.interruptions)
+    _describe(store, made)
+    # Until now, `remove` could not know that this backup needs the parts of its chain.
+    deleted = _missing_link(store, made)
+    if previous is not None and not any(info.key.endswith(_DESCRIPTIONS) for info in store.list(previous.start)):
+        deleted = previous.name
+    if deleted:
+        remove(store, made.prefix, [made])
+        raise ClientError(f"backup {deleted} was deleted while the next one was made; try again")
+    if len(made.chain) == 1:
+        store.delete([f"{made.start}{_UNFINISHED}"])
     return made
+
+
+def _describe(store: ObjectStore, backup: Backup) -> None:
+    # Release 0.2.0 ignores a backup with a field that it does not know.
+    fields = {name: value for name, value in asdict(backup).items() if value or name not in _NEWER_FIELDS}
+    store.put(f"{backup.start}{_UNFINISHED if backup.position else _COMPLETE}", [json.dumps(fields).encode()])
 
 
 def may_extend(backup: Backup) -> bool:
     """Whether the next backup should be an increment of this one. Not once the increments are as large as the full backup."""
-    chain = backup.chain
-    return 0 < len(chain) < CHAIN_MAX and sum([link.size for link in chain[1:]]) < chain[0].size
+    sizes, full = [link.size for link in backup.chain], backup.interruptions + 1
+    return 0 < len(sizes) < CHAIN_MAX and sum(sizes[full:]) < sum(sizes[:full])
 
 
 def damaged_link(store: ObjectStore, backup: Backup) -> str:
     """The name of a link in the chain that is missing or damaged, or "". Checks the sizes of all, and the contents of a random
     sample. Raises ObjectStoreError."""
-    sizes = {info.key: info.size for info in store.list(f"{FOLDER}/{backup.prefix}/")}
+    if missing := _missing_link(store, backup):
+        return missing
     parts = []
     for link in backup.chain:
-        keys = part_keys(backup.prefix, link)
-        if sum([sizes.get(key, 0) for key in keys]) != link.size:
-            return link.name
-        parts += [(link.name, *pair) for pair in zip(keys, link.checksums, strict=True)]
+        parts += [(link.name, *pair) for pair in zip(part_keys(backup.prefix, link), link.checksums, strict=True)]
     sample = CHANCE.sample(parts, min(len(parts), _SAMPLE))
     return next((name for name, key, checksum in sample if zlib.crc32(store.get(key)) != checksum), "")
 
 
+def _missing_link(store: ObjectStore, backup: Backup) -> str:
+    """The name of a link in the chain whose parts do not have its size, or ""."""
+    sizes = {info.key: info.size for info in store.list(f"{FOLDER}/{backup.prefix}/")}
+    for link in backup.chain:
+        if sum([sizes.get(key, 0) for key in part_keys(backup.prefix, link)]) != link.size:
+            return link.name
+    return ""
+
+
+def unfinished(store: ObjectStore, prefix: str) -> list[Backup]:
+    """The full backups of a volume that were interrupted, or are being written; oldest first. Raises ObjectStoreError."""
+    complete = names(store, prefix)
+    return [one for one in _described(store, prefix, _UNFINISHED) if one.position and one.name not in complete]
+
+
 def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     """Every complete backup in the store, or those of one volume; oldest first. Raises ObjectStoreError."""
+    return [one for one in _described(store, prefix, _COMPLETE) if not one.position]
+
+
+def _described(store: ObjectStore, prefix: str, description: str) -> list[Backup]:
     found = []
     for info in list(store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")):
         match = _KEY.fullmatch(info.key)
-        if match is not None and match[3] == _COMPLETE and info.size <= _DESCRIPTION_BYTES_MAX:
+        if match is not None and match[3] == description and info.size <= _DESCRIPTION_BYTES_MAX:
             with suppress(ObjectMissing):  # another process has just removed it
                 one = _decoded(bytes(store.get(info.key)))
                 if one is not None and (one.prefix, one.name) == (match[1], match[2]):
@@ -182,10 +229,11 @@ def _decoded(raw: bytes) -> Backup | None:
         found: dict[str, Any] = json.loads(raw)
         one = Backup(**found)
         chain = tuple([Link(name, size, tuple(checksums)) for name, size, checksums in one.chain])
-        counts = one.index, one.files, one.directories, one.bytes, one.parts, one.size, one.number
+        counts = one.index, one.files, one.directories, one.bytes, one.parts, one.size, one.number, one.interruptions
         is_sane = (
             all(type(count) is int and 0 <= count < 1 << 64 for count in (*counts, *[link.size for link in chain]))
             and all(re.fullmatch(_NAME, link.name) for link in chain)
+            and bytes.fromhex(one.position).hex() == one.position
             and type(one.volume) is str
             and 0 <= one.created_s < _TIME_MAX_S
             and one.parts <= _PARTS_MAX
@@ -222,7 +270,8 @@ def prune(store: ObjectStore, prefix: str, keep: int) -> list[Backup]:
 
 def remove(store: ObjectStore, prefix: str, old: list[Backup]) -> None:
     """Remove these backups of a volume, and the parts that no other backup needs. Raises ObjectStoreError."""
-    store.delete([f"{one.start}{_COMPLETE}" for one in old])  # first: a new increment of one is then seen below, or fails
+    # First: a new backup that builds on one of them is then seen below, or fails.
+    store.delete([f"{one.start}{description}" for one in old for description in _DESCRIPTIONS])
     infos = [(info, match) for info in store.list(f"{FOLDER}/{prefix}/") if (match := _KEY.fullmatch(info.key))]
     complete, kept = {match[2] for _, match in infos if match[3] == _COMPLETE}, find(store, prefix)
     needed = complete | {link.name for one in kept for link in one.chain}

@@ -6,6 +6,7 @@ The database needs little memory, and as much space in $TMPDIR as the volume's m
 from __future__ import annotations
 
 import sqlite3
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import Final
@@ -33,8 +34,10 @@ def dump_of(store: ObjectStore, backup: Backup, advance: Callable[[int], None] =
     that were read. Raises ClientError."""
 
     def parts(link: Backup | backups.Link) -> Iterator[bytes]:
-        for key in backups.part_keys(backup.prefix, link):
+        for at, key in enumerate(backups.part_keys(backup.prefix, link)):
             part = bytes(store.get(key))
+            if isinstance(link, backups.Link) and zlib.crc32(part) != link.checksums[at]:
+                raise DumpDamaged(f"part {at} is not what was written")
             advance(len(part))
             yield part
 
@@ -45,9 +48,9 @@ def dump_of(store: ObjectStore, backup: Backup, advance: Callable[[int], None] =
     try:
         with closing(sqlite3.connect("")) as database:
             state = _Merged(database)
-            for link in backup.chain:
-                name = link.name
-                for kind, message in dump_frames.frames(backups.PieceReader(parts(link)).read, dump_frames.OF_RECORDS):
+            for at, link in enumerate(backup.chain):
+                name, read = link.name, backups.PieceReader(parts(link)).read
+                for kind, message in dump_frames.frames(read, dump_frames.OF_RECORDS, has_end=at >= backup.interruptions):
                     if kind == dump_frames.HEADER:
                         header = Header.FromString(message)
                     elif kind == dump_frames.BATCH:

@@ -35,7 +35,7 @@ def _opened(url: str) -> Iterator[ObjectStore]:
 
 def describe(one: backups.Backup) -> dict[str, Any]:
     """A backup as JSON (schema in docs/operations/dumps.md)."""
-    return {name: value for name, value in asdict(one).items() if name != "chain"}
+    return {name: value for name, value in asdict(one).items() if name not in ("chain", "interruptions", "position")}
 
 
 def run(
