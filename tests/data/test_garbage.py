@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from keelfs.admin.stores.garbage import find, needed
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes
+from keelfs.base.saved_steps import saved_steps
 from keelfs.objects import garbage, sharing
 from keelfs.objects.garbage import Kind, Needed, SliceSet, slice_of
 from keelfs.objects.layout import object_key
@@ -159,3 +160,20 @@ def test_ranges_of_keys_find_what_one_listing_finds(tmp_path: Path, processes: i
         assert ([info.key for info in found.leaked], len(found.leaked), found.unknown) == (leaked, 5, unknown)
         assert found.counts == garbage.find(store, "v", lambda: state, 0, lambda: 1e12).counts
         assert list(garbage.remove(store, "v", found.leaked, lambda: state)) == [garbage.Count(5, 5)]
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_listing_that_resumes_keeps_its_ranges_and_skips_the_finished_ones(tmp_path: Path, processes: int) -> None:
+    store = LocalDir(tmp_path / "objects")
+
+    def leaked(used: list[int], new: list[int]) -> list[int | None]:
+        for number in new:
+            store.put(object_key("v", number, 0, 1), [b"x"])
+        state = Needed(SliceSet(used), SliceSet(), [], 1 << 40)
+        with saved_steps(tmp_path, "gc", print) as steps, open(tmp_path / "leaked", "w+") as file:
+            found = find(store.url, "v", state, 1e12, Processes(processes), file, steps)
+            return [garbage.slice_of("v", info.key) for info in found.leaked]
+
+    assert leaked([1, 2_100_000], [2, 1_000_002, 2_000_002]) == [2, 1_000_002, 2_000_002]
+    next(tmp_path.rglob("listing-0-1")).unlink()
+    assert leaked([1, 1_100_000, 2_100_000], [3, 2_000_003]) == [2, 1_000_002, 2_000_002, 2_000_003]

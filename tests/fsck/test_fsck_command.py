@@ -71,6 +71,7 @@ def test_a_directory_in_use_is_refused(scene: Scene) -> None:
     [
         ["--nonsense"],
         ["--yes"],
+        ["--repair", "--yes", "--resume", "/nonexistent"],
         ["--deep", "--metadata-only"],
         ["x", "--data", "/"],
         ["--data", "/dev"],

@@ -17,6 +17,7 @@ from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.base.exit_codes import FsckExitCode
 from keelfs.base.part import WHOLE, Part
+from keelfs.base.saved_steps import saved_steps
 from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
 from keelfs.objects import block
@@ -244,3 +245,39 @@ def test_errors_of_another_volume_are_a_remark(tmp_path: Path, damaged: str, fin
     assert any("other volumes have " in remark for remark in found.remarks)
     for name in ("", "other" if fine == "vol" else "vol"):
         assert fsck(scene, FsckOptions(volume=name)).counts["I3"] == 1
+
+
+def test_a_check_that_resumes_after_an_outage_reads_only_the_rest_and_finds_the_same(
+    scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.admin.fsck.object_steps.STEP_SLICES", 1)
+    flip(path_of(scene, 0, "d/big"), 12_345)
+    path_of(scene, 2).unlink()
+    with contextlib.closing(Editor(scene)) as editor:
+        editor.drop(keys.orphan(editor.ino["d/gone"]))
+    whole, why_bad = fsck(scene, FsckOptions(deep=True)), objects.why_bad
+    assert whole.counts.keys() == {"I8", "O1", "O3"}
+
+    def failing_at(path: Path) -> Findings:
+        def read(store: object, names: object, key: str, *rest: object) -> str:
+            if key.endswith(f"/{path.name}"):
+                raise ObjectStoreError("the store is away", transient=True)
+            return why_bad(store, names, key, *rest)
+
+        with saved_steps(tmp_path, "fsck", print) as steps, mock.patch.object(objects, "why_bad", read):
+            return fsck(scene, FsckOptions(deep=True, saved=steps))
+
+    assert failing_at(path_of(scene, 0)).trouble
+    monkeypatch.setattr(objects, "listed", None)
+    monkeypatch.setattr("keelfs.core.invariants.State.check", None)
+    assert failing_at(path_of(scene, 0, "d/big")) == whole
+
+
+def test_a_check_that_repeats_its_listing_reads_an_object_that_was_missing_before(scene: Scene, tmp_path: Path) -> None:
+    size = path_of(scene, 0).stat().st_size
+    path_of(scene, 0).unlink()
+    with saved_steps(tmp_path, "fsck", print) as saved:
+        with mock.patch("keelfs.admin.fsck.references.followed", lambda _, __, found: found.trouble.append("away") or ()):
+            assert fsck(scene, FsckOptions(deep=True, saved=saved)).trouble
+        path_of(scene, 0).write_bytes(bytes(size))
+        assert fsck(scene, FsckOptions(deep=True, saved=saved)).counts == {"O3": 1}

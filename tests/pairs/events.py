@@ -74,12 +74,12 @@ def killed_worker(stage: Stage) -> list[Path]:
 
 
 def garbage_collection(stage: Stage) -> list[Path]:
-    stage.run("gc", stage.cluster.url, "--delete", "--older-than", "0s")
+    stage.run("gc", stage.cluster.url, "--delete", "--older-than", "0s", "--resume", stage.cluster.home)
     return []
 
 
 def deep_check(stage: Stage) -> list[Path]:
-    stage.run("fsck", "--deep", stage.cluster.url)
+    stage.run("fsck", "--deep", stage.cluster.url, "--resume", stage.cluster.home)
     return []
 
 

@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, NamedTuple
 
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.slice_table import SliceTable
-from keelfs.base.part import Part
 from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
@@ -92,24 +91,19 @@ class _Reading(NamedTuple):
 def read(
     why_bad: Callable[[str, bytes], str],
     table: SliceTable,
-    part: Part,
+    rows: Iterable[int],
     digests_of: Callable[[int], bytes],
     known: set[str],
+    advance: Callable[[int], None],
     findings: Findings,
-    advance: Callable[[int, int], None],
 ) -> Iterator[Fault]:
-    """Read every object except the `known` bad ones, several at a time, and verify its checksums and its digest. `why_bad`: as
-    the function below, for the volume's stores. `digests_of`: those of a slice, or none. `part`: of the slices.
-    Raises ObjectStoreError."""
-
-    def rows() -> Iterator[int]:
-        return (row for row, number in enumerate(table.number) if part.owns(number.to_bytes(8)))
-
-    total = sum(table.size[row] for row in rows())
+    """Read the objects of these rows except the `known` bad ones, several at a time, and verify checksums and digests.
+    `why_bad`: as the function below, for the volume's stores. `digests_of`: those of a slice, or none. `advance` is called
+    with bytes. Raises ObjectStoreError."""
     with ThreadPoolExecutor(THREADS, "fsck") as pool:
         waiting: deque[_Reading] = deque()
         try:
-            for row in rows():
+            for row in rows:
                 digests = digests_of(table.number[row])
                 for index, (key, size) in enumerate(table.objects(row)):
                     if key in known:
@@ -117,18 +111,18 @@ def read(
                     digest = digests[index * block.DIGEST_BYTES : (index + 1) * block.DIGEST_BYTES]
                     waiting.append(_Reading(key, size, row, pool.submit(why_bad, key, digest)))
                     if len(waiting) >= 2 * THREADS:
-                        yield from _settled(waiting.popleft(), findings, advance, total)
+                        yield from _settled(waiting.popleft(), findings, advance)
             while waiting:
-                yield from _settled(waiting.popleft(), findings, advance, total)
+                yield from _settled(waiting.popleft(), findings, advance)
         finally:
             pool.shutdown(wait=True, cancel_futures=True)
 
 
-def _settled(one: _Reading, findings: Findings, advance: Callable[[int, int], None], total: int) -> Iterator[Fault]:
+def _settled(one: _Reading, findings: Findings, advance: Callable[[int], None]) -> Iterator[Fault]:
     key, size, row, future = one
     why = future.result()
     findings.read_bytes += block.object_bytes(size)
-    advance(size, total)
+    advance(size)
     if why:
         number = {_GONE: "O1", OTHER_DIGEST: "O6"}.get(why, "O3")
         yield Fault(number, key, size, row, f"object {key} {why}")

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import starmap
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.fsck import cached_blocks, objects, references
+from keelfs.admin.fsck import cached_blocks, objects
 from keelfs.admin.fsck.elsewhere import Elsewhere
 from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.object_steps import FAULTS_MAX, ObjectSteps
 from keelfs.admin.fsck.objects import Fault
 from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
 from keelfs.admin.fsck.source import MovedOn, Source, View
@@ -25,12 +26,13 @@ from keelfs.admin.fsck.temporary_files import TemporaryFiles
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes, Progress
 from keelfs.base.part import WHOLE, Part
+from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.client.data.keyring import Keyring
 from keelfs.core import keys, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.invariants import State, Violation, violations
+from keelfs.core.invariants import GROUPS, State, Violation
 from keelfs.core.model import Volume
 from keelfs.core.repair.plan import Plan, plan
 from keelfs.core.repair.steps import steps
@@ -41,8 +43,6 @@ from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 
 TRIES: Final = 8
-#: Of one volume's objects. Each takes memory, and a wrong store has as many as there are files.
-FAULTS_MAX: Final = 500_000
 _PATHS_MAX: Final = 4
 
 
@@ -57,6 +57,7 @@ class FsckOptions:
     keys: KeySource | None = None  # for `deep`
     processes: Processes = field(default_factory=Processes)
     part: Part = WHOLE  # of the objects, for `deep`
+    saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `carry_out`
 
 
 def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -85,7 +86,7 @@ def _look(view: View, state: State, options: FsckOptions, findings: Findings, *,
     """Check the metadata and, with `repair`, plan the repairs. Always covers all volumes, because a repair does; problems of
     volumes that were not selected are remarks."""
     findings.left, others = Counter(), 0
-    for one in violations(state):  # there may be as many as files
+    for one in _violations(state, options.saved):  # there may be as many as files
         if not _concerns(state, one, options.volume):
             others += 1
             continue
@@ -105,6 +106,11 @@ def _look(view: View, state: State, options: FsckOptions, findings: Findings, *,
         if text not in findings.remarks:
             findings.remarks.append(text)
     return found
+
+
+def _violations(state: State, saved: SavedSteps) -> Iterator[Violation]:
+    for at, group in enumerate(GROUPS):
+        yield from starmap(Violation, saved.once(f"rules-{at}", partial(group, state)))
 
 
 def _concerns(state: State, violation: Violation, name: str) -> bool:
@@ -150,20 +156,14 @@ def _check_volume(
     if settings.mirror_store:
         first, second = settings.mirror_store, settings.store_url
     with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
-        faults: list[Fault] = []
-
-        def take(found: Iterable[Fault]) -> None:
-            faults.extend(islice(found, FAULTS_MAX - len(faults)))
-
+        check = ObjectSteps(options.saved, volume.id, store, other, table, findings)
         with progress(f"listing the objects of {volume.name}") as advance:
-            take(fault for fault in objects.listed(store, table, findings, advance) if not other.has(fault))
-        take(references.followed(settings, table, findings))
+            check.compare_listing(settings, advance)
         if options.deep:
             verify = _verifier(volume.name, settings, options.keys, findings)
-            known, other.found = {fault.key for fault in faults}, 0  # the listing has counted these already
             with progress(f"reading the objects of {volume.name}") as advance:
-                why_bad = partial(other.why_bad, store, verify)
-                take(objects.read(why_bad, table, options.part, partial(_digests, state), known, findings, advance))
+                check.read(verify, partial(_digests, state), options.part, advance)
+        faults = check.faults
         if len(faults) == FAULTS_MAX:
             findings.trouble.append(f"the check of volume {volume.name!r} ended after {FAULTS_MAX} missing or damaged objects")
         if other.found:

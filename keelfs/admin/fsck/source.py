@@ -1,8 +1,8 @@
 """The source of the state to check, and the target of repairs: a running cluster, or the directory of a stopped node.
 
 A cluster's state is downloaded as an image into a store in a temporary directory, so that the server's process takes no part
-in the check. This needs twice the size of the state there (TMPDIR sets the place). A stopped single node is recovered as at a
-start, and repairs go into its log.
+in the check. This needs twice the size of the state there (TMPDIR or --resume sets the place). A stopped single node is
+recovered as at a start, and repairs go into its log.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import errno
 import functools
-import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -21,6 +20,7 @@ from keelfs.admin.node.node_directory import explained, install_image, is_node
 from keelfs.admin.node.state_comparison import compare
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.core import keys, machine, quarantine
 from keelfs.core.data import extents
 from keelfs.core.entry import Repair
@@ -83,25 +83,33 @@ class LiveCluster:
 
     is_current = True
 
-    def __init__(self, client: AdminClient, connect: Callable[[str], AbstractContextManager[AdminClient]]) -> None:
-        """`connect`: opens a client for one node by its administration address."""
+    def __init__(
+        self, client: AdminClient, connect: Callable[[str], AbstractContextManager[AdminClient]], steps: SavedSteps = UNSAVED
+    ) -> None:
+        """`connect`: opens a client for one node by its administration address. With saved `steps`, every `view` shows
+        the first copy."""
+        self._steps = steps
         self._client = client
         self._connect = connect
         self._compared = False
 
     @contextlib.contextmanager
     def view(self, progress: Progress) -> Iterator[View]:
-        with tempfile.TemporaryDirectory(prefix="keelfs-fsck-") as made:
-            file = Path(made) / "image"
-            size = download(self._client.save_image(), file, progress=progress).size
-            with progress("unpacking the metadata") as advance:
-                index = install_image(file, Path(made), lambda count: advance(count, size))
-            file.unlink()
-            store = LmdbStore.open(Path(made) / STATE_NAME, create=False, readahead=True)
-            try:
+        with self._steps.files("copy") as directory:
+            [index] = self._steps.once("copy", lambda: [self._copy(directory, progress)])
+            with explained(directory):
+                store = LmdbStore.open(directory / STATE_NAME, create=False, readahead=True)
+            with contextlib.closing(store):
                 yield View(store, index)
-            finally:
-                store.close()
+
+    def _copy(self, directory: Path, progress: Progress) -> int:
+        """Returns the index of the state."""
+        file = directory / "image"
+        size = download(self._client.save_image(), file, progress=progress).size
+        with progress("unpacking the metadata") as advance:
+            index = install_image(file, directory, lambda count: advance(count, size))
+        file.unlink()
+        return index
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         """Reads only the extents, from a new state image of the leader, which is at least as new as any other node."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from functools import partial
 from itertools import pairwise
 from typing import IO, TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.objects import garbage
 from keelfs.objects.garbage import Finding, Keys, Needed, SliceSet, Tally
 from keelfs.objects.object_store import ObjectInfo, store_errors
@@ -41,17 +43,25 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
     return Needed(used, doomed, sorted(leased), state[1])
 
 
-def find(url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str]) -> Finding:
+def find(
+    url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str], steps: SavedSteps = UNSAVED
+) -> Finding:
     """As garbage.find, for the store at `url`, which this process must not have used yet. The empty `file` gets the leaked
-    objects. Raises ClientError, OSError."""
+    objects. Each range of keys is a step. Its result stays true, because a leaked object is never needed again.
+    Raises ClientError, OSError."""
 
     def survey(part: Keys) -> Iterator[Tally]:
         with store_errors(*FAILED), closing(open_store(url)) as store:
             yield from garbage.survey(store, prefix, metadata, before_s, part)
 
     can_seek = not url.startswith("az:")  # there, each range would be listed from the first key on
-    parts = garbage.divided(prefix, metadata, _PARTS_MAX if can_seek else 1)
-    return garbage.added_up(processes.map("listing", survey, parts), _LeakedFile(file))
+    divide = partial(garbage.divided, prefix, metadata, _PARTS_MAX if can_seek else 1)
+    parts = [Keys(*one) for one in steps.once(f"ranges-{metadata.origin}", divide)]
+
+    def step(at: int) -> Iterator[Tally]:
+        return steps.once(f"listing-{metadata.origin}-{at}", partial(survey, parts[at]))
+
+    return garbage.added_up(processes.map("listing", step, range(len(parts))), _LeakedFile(file))
 
 
 class _LeakedFile:

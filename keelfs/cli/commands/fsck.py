@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import sys
+from dataclasses import astuple, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,7 +20,9 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
 from keelfs.base.forked import Processes
 from keelfs.base.part import WHOLE, Part
+from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import byte_progress, count_progress
+from keelfs.cli.commands.shared_options import ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import is_path, mount_of
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from keelfs.admin.fsck.findings import Findings
-    from keelfs.admin.fsck.source import Source
+    from keelfs.admin.fsck.run import FsckOptions
 
 
 @contextlib.contextmanager
@@ -60,16 +64,30 @@ def volume_of(target: str) -> str:
     return VolumeUrl.parse(mount.source).volume if mount is not None else ""
 
 
-@contextlib.contextmanager
-def _source(target: str, data: Path | None, admin_at: str) -> Iterator[Source]:
-    from keelfs.admin.fsck.source import LiveCluster, StoppedNode
+def _check_node(data: Path, options: FsckOptions) -> Findings:
+    from keelfs.admin.fsck.run import run
+    from keelfs.admin.fsck.source import StoppedNode
 
-    if data is not None:
-        with contextlib.closing(StoppedNode(data)) as node:
-            yield node
-    else:
-        with asked(target, admin_at) as client:
-            yield LiveCluster(client, partial(admin, target=target))
+    with contextlib.closing(StoppedNode(data)) as node:
+        return run(node, options, byte_progress, say)
+
+
+def _check_cluster(target: str, admin_at: str, resume: Path | None, options: FsckOptions) -> Findings:
+    from keelfs.admin.fsck.run import run
+    from keelfs.admin.fsck.source import LiveCluster
+
+    with asked(target, admin_at) as client:
+        chosen = (
+            [json.loads(one.settings_json) for one in client.volumes() if options.volume in ("", one.name)] if resume else []
+        )
+        stores = [(one.get("uuid"), one.get("store")) for one in chosen]
+        task = "fsck", client.members().cluster_id, options.volume, stores, astuple(options.part), options.keys is None
+        with saved_steps(resume, task, say) as steps:
+            source = LiveCluster(client, partial(admin, target=target), steps)
+            found = run(source, replace(options, saved=steps), byte_progress, say)
+            if not found.trouble:  # otherwise the next run continues, for example when the store is back
+                steps.finish()
+    return found
 
 
 def fsck(
@@ -86,21 +104,21 @@ def fsck(
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
     processes: Annotated[int, typer.Option(min=0, help="How many work at once. 0: one for each core, up to 8.")] = 0,
+    resume: ResumeOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Check a volume, and repair it. It may be in use. Exit codes are those of fsck(8): 0 clean, 1 repaired, 4 errors
     left, 8 operational error, 16 usage, 32 cancelled."""
     with _codes():
-        _require_sense(target, data, deep, metadata_only, repair, yes)
-        from keelfs.admin.fsck.run import FsckOptions, run
+        _require_sense(target, data, resume, deep, metadata_only, repair, yes)
+        from keelfs.admin.fsck.run import FsckOptions
 
         grpc_engine.ignore_forks()
         keys = settings().key_source()
         volume, workers = "" if data else volume_of(target), Processes(processes, count_progress)
         options = FsckOptions(volume, not metadata_only, deep, cache, repair, repair and yes, keys, workers, _part(part, deep))
-        with _source(target, data, admin_at) as source:
-            found = run(source, options, byte_progress, say)
+        found = _check_cluster(target, admin_at, resume, options) if data is None else _check_node(data, options)
         if as_json:
             emit_json(found.describe())
         else:
@@ -108,12 +126,16 @@ def fsck(
         raise typer.Exit(int(found.exit_code))
 
 
-def _require_sense(target: str, data: Path | None, deep: bool, metadata_only: bool, repair: bool, yes: bool) -> None:
+def _require_sense(
+    target: str, data: Path | None, resume: Path | None, deep: bool, metadata_only: bool, repair: bool, yes: bool
+) -> None:
     why = ""
     if target and data is not None:
         why = "name a TARGET or --data, not both"
     elif yes and not repair:
         why = "--yes needs --repair"
+    elif resume is not None and (yes or data is not None):
+        why = "--resume cannot be used with --yes or --data"
     elif deep and metadata_only:
         why = "--deep reads objects, and --metadata-only skips them; use one of the two"
     elif data is not None and not (data / "state").is_dir():

@@ -13,12 +13,14 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base import grpc_engine
-from keelfs.base.console import emit_fields, emit_json, emit_table, size_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration
+from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import count_progress, progress
+from keelfs.cli.commands.shared_options import ResumeOption
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of
 from keelfs.objects.volume_settings import VolumeSettings
@@ -45,6 +47,7 @@ def gc(
     delete: Annotated[bool, typer.Option("--delete", help="Delete leaked objects. Without it, only report them.")] = False,
     older_than: Annotated[str, typer.Option(help="Ignore objects that are younger.")] = "1h",
     processes: Annotated[int, typer.Option(min=0, help="How many list at once. 0: one for each core, up to 8.")] = 0,
+    resume: ResumeOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
@@ -72,11 +75,12 @@ def gc(
         adopted = {number: one.prefix for number, one in objects.origins.items() if one.owned and not volume.loading}
         prefixes, store_url = {0: objects.prefix} | adopted, json.loads(volume.settings_json)["store"]
         findings, removed, workers = {}, garbage.Count(), Processes(processes, count_progress)
+        task = "gc", objects.uuid, store_url, prefixes, older_than_s
+        steps = stack.enter_context(saved_steps(resume, task, say))
         for origin, prefix in prefixes.items():
             kept, before_s = metadata(origin), min(time.time(), client.now_s()) - older_than_s
-            findings[origin] = find(
-                store_url, prefix, kept, before_s, workers, stack.enter_context(tempfile.TemporaryFile("w+"))
-            )
+            leaked = stack.enter_context(tempfile.TemporaryFile("w+"))
+            findings[origin] = find(store_url, prefix, kept, before_s, workers, leaked, steps)
         if delete:
             with store_errors(*FAILED), closing(open_store(store_url)) as store:
                 claim(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
@@ -84,6 +88,7 @@ def gc(
                     if found.leaked:
                         gone = _remove(store, prefixes[origin], found, partial(metadata, origin))
                         removed = garbage.Count(removed.objects + gone.objects, removed.bytes + gone.bytes)
+        steps.finish()
     facts = describe(volume.name, garbage.joined([*findings.values()]), removed)
     if as_json:
         emit_json(facts)

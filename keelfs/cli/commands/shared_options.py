@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, ClassVar
 
 import typer
@@ -46,6 +47,10 @@ ForceAdoptOption = Annotated[
 ]
 PartOption = Annotated[
     str, typer.Option(metavar="I/N", help="Do only part I of N, counted from 0. The parts can run on different machines.")
+]
+ResumeOption = Annotated[
+    Path | None,
+    typer.Option("--resume", metavar="DIR", help="Save the progress here. The same command then continues from it."),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 

@@ -27,7 +27,7 @@ from keelfs.core.invariants import (
 from keelfs.core.invariants.state import State, Violation
 from keelfs.core.txn import ReadTxn
 
-__all__ = ["RULES", "State", "Violation", "check", "violations"]
+__all__ = ["GROUPS", "RULES", "State", "Violation", "check", "violations"]
 
 #: The numbers are those of docs/internals/invariants.md and are never reused.
 RULES: Final[dict[int, str]] = {
@@ -78,7 +78,14 @@ RULES: Final[dict[int, str]] = {
     "a listed key has a version.",
 }
 
+
+def _damage(state: State) -> Iterator[Violation]:
+    return (Violation(1, f"{key!r}: {why}") for key, why in state.damage.items())
+
+
+#: No group depends on an earlier one, so a check that resumes skips those that have finished.
 GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
+    _damage,
     namespace.check,
     contents.check,
     volumes.check,
@@ -101,7 +108,5 @@ def check(txn: ReadTxn) -> list[Violation]:
 
 def violations(state: State) -> Iterator[Violation]:
     """The same, as they are found."""
-    for key, why in state.damage.items():
-        yield Violation(1, f"{key!r}: {why}")
     for group in GROUPS:
         yield from group(state)

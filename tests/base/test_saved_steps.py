@@ -1,0 +1,82 @@
+"""The directory of `--resume`: only finished steps count, and only for the same task and user."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.base.errors import ClientError
+from keelfs.base.saved_steps import FOLDER, saved_steps
+
+
+def result_in(parent: Path, new: object, task: object = "task") -> list[object]:
+    with saved_steps(parent, task, print) as steps:
+        return list(steps.once("step", lambda: [new]))
+
+
+def test_a_finished_step_counts_until_the_command_has_finished(tmp_path: Path) -> None:
+    assert result_in(tmp_path, "end") == result_in(tmp_path, 2) == ["end"]
+    (tmp_path / "other").touch()
+    with saved_steps(tmp_path, "task", print) as steps:
+        steps.finish()
+    assert [path.name for path in tmp_path.iterdir()] == ["other"]
+    assert result_in(tmp_path, "\udcff") == ["\udcff"]
+
+
+def test_an_interrupted_step_starts_over_without_its_files(tmp_path: Path) -> None:
+    def work(files: Path) -> Iterator[int]:
+        assert not any(files.iterdir())
+        (files / "half").touch()
+        yield 1
+        raise KeyboardInterrupt
+
+    for _ in range(2):
+        with saved_steps(tmp_path, "task", print) as steps, steps.files("step") as files, pytest.raises(KeyboardInterrupt):
+            steps.save("step", work(files))
+    assert result_in(tmp_path, 2) == [2]
+
+
+def test_what_an_interrupted_cleanup_has_left_is_not_used(tmp_path: Path) -> None:
+    result_in(tmp_path, 1)
+    (tmp_path / FOLDER / "task").unlink()
+    assert result_in(tmp_path, 2, "another") == [2]
+
+
+def test_another_task_and_a_second_command_are_refused(tmp_path: Path) -> None:
+    with saved_steps(tmp_path, "task", print), pytest.raises(ClientError, match="wait until it has ended"):
+        result_in(tmp_path, 1)
+    with pytest.raises(ClientError, match="belongs to another"):
+        result_in(tmp_path, 1, "another")
+
+
+def test_a_directory_that_others_can_write_is_refused(tmp_path: Path) -> None:
+    result_in(tmp_path, 1)
+    (tmp_path / FOLDER).chmod(0o770)
+    with pytest.raises(ClientError, match="other users"):
+        result_in(tmp_path, 1)
+
+
+@pytest.mark.parametrize("left", [b"", b"1\n", b"\xff\nend\n"])
+def test_a_damaged_step_is_no_result(tmp_path: Path, left: bytes) -> None:
+    result_in(tmp_path, 1)
+    (tmp_path / FOLDER / "step").write_bytes(left)
+    with pytest.raises(ClientError, match="is damaged"):
+        result_in(tmp_path, 1)
+
+
+def test_a_full_disk_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(ClientError, match=r"cannot keep the progress .* No space"):
+        result_in(tmp_path, 1)
+
+
+def test_a_directory_that_is_swapped_during_the_run_is_not_read(tmp_path: Path) -> None:
+    result_in(tmp_path / "hostile", "forged")
+    with saved_steps(tmp_path, "task", print) as steps:
+        (tmp_path / FOLDER).rename(tmp_path / "aside")
+        (tmp_path / "hostile" / FOLDER).rename(tmp_path / FOLDER)
+        assert list(steps.once("step", lambda: ["own"])) == ["own"]
