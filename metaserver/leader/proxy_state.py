@@ -22,7 +22,7 @@ class ProxyState(ServingState):
         self._proxied = ProxiedSessions(
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
-        self.streams = self._make_streams(SharedLeases(tables.shown, link), None, self._proxied, None)
+        self.streams = self._make_streams(SharedLeases(tables.shown, resources.store, link), None, self._proxied, None)
 
     def _make_writes(self, source: mirror.Mirror | None) -> Writes:
         return self._local_writes("this mount was started while the cluster had no leader, and can only read its snapshot")

@@ -64,7 +64,9 @@ def _leased_as(inode: Inode) -> int:
 class SharedLeases:
     """Implements serving.queries.Obstacles."""
 
-    def __init__(self, txn: ReadTxn, link: CurrentLink) -> None:
+    def __init__(self, txn: ReadTxn, live: ReadTxn, link: CurrentLink) -> None:
+        """`live`: the state without the snapshots that `txn` shows, which is faster to read."""
+        self._live = live
         self._txn = txn
         self._link = link
 
@@ -75,6 +77,8 @@ class SharedLeases:
         self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
     ) -> bool:
         message, is_local = getattr(request, kind), stream.session >= FIRST_SESSION
+        if kind == "lookup" and not is_local and self._covers_file(message.parent, message.name):
+            return False  # the usual case; what follows would cost as much as the lookup itself
         if not (is_local or kind in READS) or not _reads_live(stream, kind, message):
             return False
         if (uplink := self._link.get()) is None:
@@ -85,8 +89,6 @@ class SharedLeases:
             asyncio.get_running_loop().call_soon(again, reported)
             return True
         ino, shared, allowed = subject(kind, message), uplink.shared, (0, stream.session)
-        if kind == "lookup" and shared.get(ino) in allowed and reads.is_only_name(self._txn, ino, message.name):
-            return False  # the usual case; what follows would cost as much as the lookup itself
         shown, is_unknown = [], False  # `reported`: the leader has answered a Share since this read arrived
         with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
             if shared.get(ino) not in allowed:
@@ -100,6 +102,11 @@ class SharedLeases:
         asked = link_pb2.Share(volume=stream.volume, session=stream.session, inodes=missing)
         uplink.ask(partial(_granted, uplink, asked, again), share=asked)
         return True
+
+    def _covers_file(self, parent: int, name: bytes) -> bool:
+        """Whether all sessions may read the directory, and the entry needs no lease of its own."""
+        uplink = self._link.get()
+        return uplink is not None and uplink.shared.get(parent) == 0 and reads.is_only_name(self._live, parent, name)
 
     def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
         shared, allowed = (uplink.shared if (uplink := self._link.get()) else {}), (0, stream.session)
