@@ -169,7 +169,8 @@ def main() -> int:
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     args = parser.parse_args()
     files, is_missed = args.files // FILES_EACH * FILES_EACH, False
-    (home := Path(args.home, f"keelfs-maintenance-{files}")).mkdir(exist_ok=True)
+    name = f"keelfs-maintenance-{files}"
+    (home := Path(args.home, name if args.keep else f"{name}-{os.getpid()}")).mkdir(exist_ok=True)
     try:
         for table, rows in run(home, files, args.tools):
             print(table, end="\n\n", flush=True)

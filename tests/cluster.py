@@ -129,6 +129,7 @@ class Cluster:
         self.mounts: dict[str, Process] = {}
         self.client_network = ""  # the file of the network namespace of mounts and commands, if not the test's
         self.mount_prefix: tuple[str, ...] = ()  # of the mounts that are started from now on; see jepsen/programs.py
+        self.mount_patch = ""  # the same; see Process
 
     def process(self, node: LocalNode) -> Process:
         """That will run this node."""
@@ -235,7 +236,7 @@ class Cluster:
         words = ["mount", url or self.url, path, "--cache-dir", f"{path}.cache", *options]
         process = Process(words, self.home / f"{name}.log", env=self.env)
         process.network = self.client_network
-        process.prefix = self.mount_prefix
+        process.prefix, process.patch = self.mount_prefix, self.mount_patch
         process.start()
         self.mounts[name] = process
         return path

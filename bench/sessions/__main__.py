@@ -99,12 +99,12 @@ class Run:
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[Phase]:
         """The result is filled in at the end."""
-        before = {pid: processes.cpu_s([pid]) for pid in (*self.pids.values(), self.crowd.pid)}
+        before = {pid: processes.cpu_s([pid]) for pid in (*self.pids.values(), *self.crowd.pids)}
         self.worker.longest_s, began_s = 0.0, time.monotonic()
         yield (found := Phase())
         found.wall_s, self.pids = time.monotonic() - began_s, self.nodes.pids()
-        used = {role: processes.cpu_s([pid]) - before[pid] for role, pid in (self.pids | {"": self.crowd.pid}).items()}
-        found.leader_s, mounts_s = used.pop(LEADER), used.pop("")
+        used = {role: processes.cpu_s([pid]) - before[pid] for role, pid in self.pids.items()}
+        found.leader_s, mounts_s = used.pop(LEADER), sum(processes.cpu_s([pid]) - before[pid] for pid in self.crowd.pids)
         with self.worker.turn:
             found.pause_s = self.worker.longest_s
         times_s = (found.wall_s, found.leader_s, sum(used.values()), mounts_s, found.pause_s)
@@ -155,14 +155,14 @@ def _fail(run: Run, mount: Path) -> None:
     crowd, followers = run.crowd, run.nodes.addresses()
     del followers[LEADER]
     victim = max(followers, key=lambda name: crowd.ask("choose", followers[name]))
-    moved = crowd.ask("choose", followers[victim])
+    moved, standbys = crowd.ask("choose", followers[victim]), crowd.ask("standbys")
     with run.phase("a follower is killed") as move:
         os.kill(run.pids[victim], signal.SIGKILL)
         crowd.ask("request")
     run.goal(f"a follower is killed: its {moved:,} mounts are served again after", move.wall_s, MOVE_S, " s")
     client_s, server_s = handshake.cpu_s(run.nodes.plan.certs, victim)
-    what = f"their TLS handshakes alone, in one process: {client_s * 1000:.1f} ms each, and {server_s * 1000:.1f} at a node"
-    run.goals.append(f"| {what} | {moved * client_s:.1f} s | |")
+    run.goals.append(f"| of these, had a standby connection | {standbys:,} | |")
+    run.goals.append(f"| CPU time of a TLS handshake: mount, node | {client_s * 1000:.1f} ms, {server_s * 1000:.1f} ms | |")
     time.sleep(2 * LEASE_S)
     with run.phase("the leader is killed") as failover:
         os.kill(run.pids[LEADER], signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Thousands of simulated mounts in one child process, each with its own source address.
+"""Thousands of simulated mounts in a few child processes, each with its own source address.
 
     with Crowd(url, 10_000) as crowd:
         crowd.ask("attach")
@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-import json
 import subprocess
 import sys
 import time
@@ -38,54 +37,60 @@ from keelfs.tls.certificates import load_certificates
 
 DIRECTORY: Final = b"data"
 _TOKEN_S: Final = 3600
-_STARTING: Final = 64
+_EACH: Final = 5000  # mounts in one process. Each needs two descriptors
+_STARTING: Final = 32
 
 
 class Crowd:
     """The parent's end. `signer`: a client's certificate, beside its key and ca.crt."""
 
     def __init__(self, url: str, count: int, signer: Path | None = None) -> None:
-        command = [sys.executable, "-m", __name__, url, str(count), *([str(signer)] if signer else [])]
-        pipe = subprocess.PIPE
-        self._child = subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True)
-        self.pid = self._child.pid
+        self._children = []
+        for first in range(0, count, _EACH):
+            command = [sys.executable, "-m", __name__, url, str(first), str(count), *([str(signer)] if signer else [])]
+            pipe = subprocess.PIPE
+            self._children.append(subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True))
+        self.pids = [child.pid for child in self._children]
 
     def ask(self, step: str, *arguments: str) -> int:
-        """Run a method of `_Mounts`, and return its result. Raises BenchError."""
-        assert self._child.stdout is not None
-        print(step, *arguments, file=self._child.stdin, flush=True)
-        answer = self._child.stdout.readline()
-        if not answer:
+        """Run a method of `_Mounts` in all processes, and return the sum of the results. Raises BenchError."""
+        for child in self._children:
+            print(step, *arguments, file=child.stdin, flush=True)
+        answers = [child.stdout.readline() for child in self._children if child.stdout is not None]
+        if not all(answers):
             raise BenchError(f"the simulated mounts failed at the step {step!r}; see the error above")
-        return int(json.loads(answer))
+        return sum(map(int, answers))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._child.kill()
-        self._child.communicate()
+        for child in self._children:
+            child.kill()
+            child.communicate()
 
 
-def _tokens(signer: Path, url: VolumeUrl, count: int) -> list[str]:
+def _tokens(signer: Path, url: VolumeUrl, numbers: range) -> list[str]:
     """Tokens with different labels for the URL's directory, as the CSI driver signs them."""
     limit = Grant(signer.stem, Role.MOUNT, url.volume, url.subdir)
     chain, key = load_certificates(signer), signer.with_suffix(".key").read_bytes()
-    return [tokens.create(limit, f"claim-{at}", time.time(), _TOKEN_S, chain, key) for at in range(count)]
+    return [tokens.create(limit, f"claim-{at}", time.time(), _TOKEN_S, chain, key) for at in numbers]
 
 
 class _Mounts:
     """The steps. Each one raises if a mount fails."""
 
-    def __init__(self, url: VolumeUrl, count: int, signer: Path | None) -> None:
+    def __init__(self, url: VolumeUrl, first: int, count: int, signer: Path | None) -> None:
+        """`count`: of all processes."""
+        self._numbers, self._last = range(first, min(first + _EACH, count)), count - 1
         self._url = url
         self._mounts: list[SimulatedMount] = []
         self._chosen: list[SimulatedMount] = []
         if signer is None:
-            self._access = [settings().access(url.addresses)] * count
+            self._access = [settings().access(url.addresses)] * len(self._numbers)
         else:
             tls = ClientTlsFiles(signer.with_name("ca.crt")).context()
-            self._access = [Access(tls, token=TokenSource(one)) for one in _tokens(signer, url, count)]
+            self._access = [Access(tls, token=TokenSource(one)) for one in _tokens(signer, url, self._numbers)]
 
     async def attach(self, state: str = "busy") -> int:
         """Start the mounts, a few at a time. `state`: what they report, "busy" or "idle". Returns the number of sessions."""
@@ -95,10 +100,10 @@ class _Mounts:
             async with starting:
                 name = f"{reports.host_of(number)}:/mnt/data"
                 made = await SimulatedMount.connect(self._url, name, access=access, clock=clock)
-            made.begin(number, is_slow=number == len(self._access) - 1, is_idle=state == "idle")
+            made.begin(number, is_slow=number == self._last, is_idle=state == "idle")
             return made
 
-        self._mounts = await asyncio.gather(*itertools.starmap(mount, enumerate(self._access)))
+        self._mounts = await asyncio.gather(*map(mount, self._numbers, self._access))
         return len({one.meta.session_id for one in self._mounts})
 
     async def listing(self) -> int:
@@ -109,6 +114,10 @@ class _Mounts:
         """Choose the mounts of this node for `request`. Returns how many they are."""
         self._chosen = [one for one in self._mounts if str(one.meta.dialer.current) == address]
         return len(self._chosen)
+
+    async def standbys(self) -> int:
+        """How many of the chosen mounts have a standby connection."""
+        return sum(one.meta.dialer.standby.address is not None for one in self._chosen)
 
     async def request(self) -> int:
         """Each chosen mount needs an answer of the leader."""
@@ -139,12 +148,13 @@ async def _serve(mounts: _Mounts) -> None:
     steps = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(steps), sys.stdin)
     while words := (await steps.readline()).decode().split():
-        print(json.dumps(await getattr(mounts, words[0])(*words[1:])), flush=True)
+        print(await getattr(mounts, words[0])(*words[1:]), flush=True)
 
 
 if __name__ == "__main__":
     descriptor_limit.raised()
     configure_logs("error", "console", None)
     gc.set_threshold(200_000, 50, 1000)  # a pause would hit all mounts at once
-    _url, _count, *_signer = sys.argv[1:]
-    _Loop().run_until_complete(_serve(_Mounts(VolumeUrl.parse(_url), int(_count), Path(_signer[0]) if _signer else None)))
+    _url, _first, _count, *_signer = sys.argv[1:]
+    _mounts = _Mounts(VolumeUrl.parse(_url), int(_first), int(_count), Path(_signer[0]) if _signer else None)
+    _Loop().run_until_complete(_serve(_mounts))

@@ -10,6 +10,8 @@ docs/internals/client-protocol.md describes the protocol.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from google.protobuf.message import DecodeError
@@ -24,6 +26,13 @@ if TYPE_CHECKING:
 NODE_URI: Final = "keelfs:node:"
 _WRITE_HIGH_BYTES: Final = 4 << 20
 _LEAVE_S: Final = 1.0
+#: Of a standby connection. The probes keep firewalls from forgetting it, and notice a node that has lost power.
+_KEEPALIVE: Final = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+)
 
 
 class NotANode(FormatError):
@@ -95,6 +104,21 @@ class ClientStream(asyncio.Protocol):
         try:
             self.write(pb.ClientFrame(attach=attach).SerializeToString())
             return await self._attached
+        except BaseException:
+            self.abort()
+            raise
+
+    async def stand_by(self, request: pb.Standby) -> None:
+        """Have the node keep a new connection open for a later `attach`. Raises Disconnected."""
+        try:
+            with contextlib.suppress(OSError):
+                if (connected := self._transport.get_extra_info("socket")) is not None:
+                    for option in _KEEPALIVE:
+                        connected.setsockopt(*option)
+            self.write(pb.ClientFrame(standby=request).SerializeToString())
+            await asyncio.wait([self._attached])
+            if not self.stays:
+                raise self._ended or Disconnected()
         except BaseException:
             self.abort()
             raise

@@ -11,12 +11,15 @@ streams get their handler from `current`, or from `proxy`. A node becomes a prox
 from __future__ import annotations
 
 import asyncio
+import hmac
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.core import reads
 from keelfs.core.cluster import claims, formats, mirror, succession
 from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
+from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.proxy_state import ProxyState
 from keelfs.metaserver.leader.serving_state import ServingState
@@ -99,6 +102,14 @@ class Leadership:
             self.proxy_state.begin()
             self._subscribe()
         return self.proxy_state.streams if self.proxy_state is not None else None
+
+    def may_stand_by(self, session: int, secret: bytes) -> bool:
+        """Whether this node could take over the mount of this session."""
+        try:
+            record = reads.session(self._resources.store, session) if self.may_proxy() else None
+        except CorruptState:
+            return False
+        return record is not None and not record.dormant and hmac.compare_digest(record.secret, secret)
 
     def downlinks(self) -> Downlinks | None:
         """What takes the links of proxies now."""

@@ -10,7 +10,8 @@ Rules
  - A stream stays with the SessionStreams that accepted it, even if this node loses the leadership. After an ending that
    `stays`, the connection takes another attach.
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
-   limited memory.
+   limited memory. A standby (standbys.py) has no time limit. A settled connection without a stream becomes an opening again
+   when it buffers more than _ATTACH_BYTES.
  - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that does not lead sends only
    REDIRECTS_PER_S clients a second to the leader.
  - A connection that does not read its last bytes is cut after LINGER_S.
@@ -29,6 +30,7 @@ from typing import Final, Protocol, cast
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
+from keelfs.metaserver.port.standbys import Standbys
 from keelfs.metaserver.proxy import link
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.serving.session_streams import SessionStreams
@@ -51,6 +53,9 @@ _TLS_READ_BYTES: Final = 256 << 10  # up to which each of the two receive buffer
 _FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
 REDIRECTS_PER_S: Final = 64
 _ATTACH_TAG: Final = b"\x0a"  # with which only a frame with `attach` begins
+_STANDBY_TAG: Final = b"\x42"
+_STANDS_BY: Final = Ending(End.OK, "standby", "", stays=True)
+_NO_STANDBY: Final = Ending(End.UNAVAILABLE, "failed", "this node cannot stand by for the session; try another one")
 #: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
 _REFUSED: Final = (
     *("tls", "too-many-connections", "too-many-sessions", "stalled", "denied", "wrong-secret"),
@@ -63,6 +68,7 @@ class Proxying(Protocol):
 
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None: ...
     def downlinks(self) -> Downlinks | None: ...
+    def may_stand_by(self, session: int, secret: bytes) -> bool: ...
 
 
 class FramedListener(Listener):
@@ -80,9 +86,18 @@ class FramedListener(Listener):
         super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
         self.refusals: Final = _Refusals()
         self.proxying: Final = proxying
+        self.standbys: Final = Standbys(proxying.may_stand_by if proxying is not None else lambda session, secret: False)
         self.refused.update(dict.fromkeys(_REFUSED, 0))
         self._current = current
         self._redirects = (0, 0)  # a second, and how many it has had
+
+    async def close(self, grace_s: float) -> None:
+        while self.standbys.close_one():
+            pass
+        await super().close(grace_s)
+
+    def _close_spare(self) -> bool:
+        return self.standbys.close_one()
 
     def _sheds(self) -> bool:
         """After a failover, thousands of clients ask a node that does not lead. They try the next one even without its answer,
@@ -158,6 +173,7 @@ class _Connection(asyncio.Protocol):
         self._ended = False
         self._lingers = False
         self._is_greeted = False  # MAGIC was sent
+        self._standby_of = 0  # a session
         self._timer: asyncio.TimerHandle | None = None
 
     # the transport's calls
@@ -205,8 +221,9 @@ class _Connection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._opening.gone()
+        self._port.standbys.remove(self._standby_of, self)
         self._free()
-        if self._waiting is not None and self._session is not None:
+        if self._waiting is not None and (self._session is not None or self._standby_of):
             self._waiting.cancel()  # an attach continues: its session may be in the log already and must become known
         self._leave()
 
@@ -215,12 +232,17 @@ class _Connection(asyncio.Protocol):
     def _hold(self) -> None:
         """Attach with the first frame. Keep the others until they can be handled."""
         while self._is_greeted and self._waiting is None and self._held and not self._held[0].startswith(_ATTACH_TAG):
+            if self._standby_of:
+                self._end(broken("only `attach` may follow `standby`"))
+                return
             self._held.popleft()  # of the stream before
         if self._waiting is None and self._held:
             if self._timer is not None:
                 self._timer.cancel()
             if self._held[0] == link.REQUEST:
                 self._become_link()
+            elif self._held[0].startswith(_STANDBY_TAG):
+                self._stand_by()
             elif self._has_room():
                 self._wait(self._attach(self._held[0]))
         else:
@@ -236,9 +258,25 @@ class _Connection(asyncio.Protocol):
         following = b"".join(map(framed, self._held)) + self._deframer.rest()
         downlinks.accept(self._transport, self._caller, self._opening.gone).data_received(following)
 
+    def _stand_by(self) -> None:
+        try:
+            asked = wire.decode_frame(self._held.popleft()).standby
+        except wire.FrameError as error:
+            self._end(broken(str(error)))
+            return
+        if not self._port.standbys.add(asked.session, asked.secret, self):
+            self._end(_NO_STANDBY)
+            return
+        self._standby_of = asked.session
+        self._opening.settled()
+        self._transport.write(self._greeting() + framed(_STANDS_BY.frame()))
+        self._hold()
+
     def _has_room(self) -> bool:
         """Count the memory of an opening, and end it if the port has too much."""
         self._count_held()
+        if self._held_bytes + self._deframer.held_bytes > _ATTACH_BYTES:
+            self._opening.reopened()  # nothing else counts the memory of a settled connection without a stream
         if not self._opening.hold(max(self._held_bytes - _ATTACH_BYTES, 0) + self._deframer.held_bytes):
             self._end(Ending(End.RESOURCE_EXHAUSTED, "starting", "too many clients are connecting; try again"))
         return not self._ended
@@ -276,6 +314,10 @@ class _Connection(asyncio.Protocol):
         if self._streams is not None and self._session is not None:  # the next stream may be with other SessionStreams
             self._streams.forget_former(self._session.id)
         self._session, self._opening.is_served = None, True
+        if self._standby_of:
+            await self._port.standbys.turn()
+            self._port.standbys.remove(self._standby_of, self)
+            self._standby_of = 0
         begun = await self._port.begin(raw, self._caller)
         self._waiting, self._opening.is_served = None, False
         if isinstance(begun, Ending):

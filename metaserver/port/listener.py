@@ -3,8 +3,8 @@
 - A new connection is an *opening* until its protocol reports it as settled. Openings are limited in number and memory. At
   a limit, the source with the most loses one. A source is a certificate's name, or none, and within that an IP address.
 - A crowd of honest clients, as after a failover, is not displaced but waits in the kernel's queue: see `_make_room`.
-- Settled connections have a limit of their own. Beyond it, new connections are closed at once. A protocol can limit a name to
-  half.
+- Settled connections have a limit of their own. Beyond it, a new connection replaces a spare one, or is closed at once.
+  A protocol can limit a name to half.
 - When the process has no file descriptors left, the port pauses and tries again.
 - The TLS context is requested for every connection, so renewed certificates take effect.
 - An unexpected exception while accepting is reported to `on_fatal`, so that the port does not die unnoticed.
@@ -173,15 +173,19 @@ class Listener:
         """Whether a new connection is closed at once, although the port has room for it."""
         return False
 
+    def _close_spare(self) -> bool:
+        """Close a settled connection that its client can do without. False if there is none."""
+        return False
+
     def _admit(self, accepted: socket.socket) -> None:
-        if self._accepted - len(self._openings) >= self.limits.settled:
+        if self._sheds():
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            accepted.close()
+            return
+        if self._accepted - len(self._openings) >= self.limits.settled and not self._close_spare():
             self.refused["too-many-connections"] += 1
             if self._notices.due("full"):
                 _log.warning("connections are refused, because too many are open", limit=self.limits.settled)
-            accepted.close()
-            return
-        if self._sheds():
-            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             accepted.close()
             return
         self._accepted += 1
@@ -235,6 +239,10 @@ class Listener:
         self._names[opening] = name
         return True
 
+    def reopened(self, opening: Opening) -> None:
+        if opening not in self._openings:
+            self._openings[opening], opening.began_s = 0, time.monotonic()
+
     def settled(self, opening: Opening) -> None:
         self._opening_bytes -= self._openings.pop(opening, 0)
 
@@ -279,6 +287,10 @@ class Opening:
     def settled(self) -> None:
         """The connection is not an opening any more."""
         self._listener.settled(self)
+
+    def reopened(self) -> None:
+        """A settled connection is an opening again."""
+        self._listener.reopened(self)
 
     def gone(self) -> None:
         """The connection is closed."""

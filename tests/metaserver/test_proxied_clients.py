@@ -13,7 +13,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import pytest_asyncio
 from stream_peer import DEADLINE_S
-from structlog.testing import capture_logs
 from test_proxies import Site
 from test_server_real_cluster import Node, grown
 
@@ -37,6 +36,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import framed
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 from keelfs.protos.report_pb2 import MountReport
+from tests.logs import capture_logs
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -311,6 +311,7 @@ async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
     sleep = AsyncMock(side_effect=asyncio.CancelledError)
     connector = Mock(_timeouts=Timeouts(review_s=30), _clock=Mock(sleep=sleep), _rng=Mock(uniform=lambda *_: 1))
     connector._dialer.placement = placement.Placement(placement.AUTO, sessions=10 * placement.CROWD)  # noqa: SLF001
+    connector._dialer.stand_by = AsyncMock()  # noqa: SLF001
     with pytest.raises(asyncio.CancelledError):
         await Connector._review(connector)  # noqa: SLF001
     sleep.assert_called_once_with(300)

@@ -202,6 +202,16 @@ def test_events_while_everything_is_in_use_at_proxies(home: Path, directory: str
 
 
 @pytest.mark.soak
+def test_events_while_everything_is_in_use_in_a_crowd(home: Path) -> None:
+    with Stage(home, "team", proxied=True) as stage:
+        stage.cluster.mount_patch = "jepsen.crowd"
+        stage.start()
+        in_use = use_all(stage)
+        for event in (killed_proxy, failover, killed_proxy, killed_mount, sync_and_back):
+            happen(stage, event, in_use)
+
+
+@pytest.mark.soak
 def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> None:
     with Stage(home, proxied=True) as stage:
         stage.start()

@@ -143,12 +143,18 @@ class Connector:
         finally:
             for review in reviews:
                 review.cancel()
+            self._dialer.standby.close()
             await stream.close()
 
     async def _review(self) -> None:
-        """Move to a better node: a new one, one that is back, or away from a new leader. Clients do so at different times."""
-        placement, timeouts = self._dialer.placement, self._timeouts
+        """Move to a better node: a new one, one that is back, or away from a new leader. Clients do so at different times.
+        Each review also replaces a standby connection that was used or lost."""
+        placement, timeouts, node = self._dialer.placement, self._timeouts, None
         while True:
+            if node is not None:
+                await self._clock.sleep(timeouts.return_s)  # the move may use the standby connection
+            if self._receiver.connected:
+                await self._dialer.stand_by()
             every_s = timeouts.review_s * placement.slowdown if placement.wish == AUTO else timeouts.return_s
             await self._clock.sleep(every_s * self._rng.uniform(0.5, 1.5))
             node = await self._dialer.better_node() if self._receiver.connected else None

@@ -3,7 +3,7 @@
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
               no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
-- A client that spreads tries the nodes in the order of their rank.
+- A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
 - After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only make more work.
@@ -11,8 +11,8 @@
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - Two addresses may lead to the same node. A cancelled attempt may then still take effect there and replace the stream that
-  won. So may one whose connection was cut, and one that a proxy has passed on before it lost its link and refused it.
-  `recently_abandoned` distinguishes this from another process that has taken over the session.
+  won. So may one whose connection was cut. A proxy may also forward an attach, lose its link, and refuse the client.
+  The leader can still get that attach. `recently_abandoned` distinguishes this from another process that has taken over.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
 from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.redial import LEARNED_MAX, Endpoints, Round
+from keelfs.client.session.standby import Standby
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import Address, parse_address
@@ -103,6 +104,7 @@ class Dialer:
     ) -> None:
         self.access = access
         self.placement = placement
+        self.standby: Final = Standby(access)
         self.is_proxied = False  # the node in use does not lead
         self._clock = clock
         self._attach_message = attach_message
@@ -176,6 +178,16 @@ class Dialer:
                 return address
         return None
 
+    async def stand_by(self) -> None:
+        """In a crowd, keep a standby connection to the best node besides the one in use."""
+        attach, placement = self._attach_message(), self.placement
+        nodes = [node for node in placement.ranked() if node != self._current] if placement.is_crowd and attach.session else []
+        await self.standby.connect(nodes, pb.Standby(session=attach.session, secret=attach.secret), self._attach_s)
+
+    @property
+    def _attach_s(self) -> float:
+        return self._timeouts.attach_s + 2 * self.crowd_s
+
     async def _better(self) -> list[Address]:
         placement, nodes = self.placement, self.placement.unmeasured()
         times_s = await asyncio.gather(*[round_trip_s(node, self._timeouts.stagger_s) for node in nodes])
@@ -221,16 +233,17 @@ class Dialer:
         attach, avoid = self._attach(), self._current if others_only else None
         attach.any_node &= not others_only
         ranked = [address for address in self.placement.ranked() if address != self._lost]
+        if self._lost is not None and (standby := self.standby.address) in ranked:
+            ranked.sort(key=lambda address: address != standby)
         order = [address for address in (*ranked, *self.placement.guessed(self._endpoints.all)) if address != avoid]
         stagger_s = (self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s) + self.crowd_s
-        timeout_s = self._timeouts.attach_s + 2 * self.crowd_s
         turn = Round([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[Found], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
         try:
             while turn or attempts:
                 if turn:
-                    attempt = self._attempt(address := turn.next(), attach, timeout_s, last)
+                    attempt = self._attempt(address := turn.next(), attach, self._attach_s, last)
                     attempts[asyncio.create_task(attempt, name=f"attach at {address}")], last = address, None
                 found = await self._outcome(attempts, turn, failures, avoid, stagger_s)
                 if found is not None:
@@ -269,6 +282,8 @@ class Dialer:
         return attach
 
     async def _attempt(self, address: Address, attach: pb.Attach, timeout_s: float, last: ClientStream | None) -> Found:
+        if last is None and attach.any_node:
+            last = self.standby.take(address)
         stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, self._note_abandoned, last)
         return Found(stream, attach, attached, address, asked_s)
 

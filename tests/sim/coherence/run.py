@@ -10,8 +10,9 @@ from operator import attrgetter
 from pathlib import Path
 
 from jepsen.checkers import trees
-from jepsen.defects import DEFECTS
+from jepsen.defects import DEFECTS, patch
 from jepsen.history import FAIL
+from keelfs.client.session import placement
 from tests.sim.coherence import faults
 from tests.sim.coherence.cluster import Cluster, replace_surroundings
 from tests.sim.coherence.workload import REFUSALS, Programs
@@ -38,6 +39,8 @@ def run_seed(seed: int, seconds: float, defect: str, verbose: bool) -> tuple[boo
     logging.root.setLevel(logging.INFO)
     os.umask(0o022)
     replace_surroundings(world)
+    if seed % 3 == 2:  # the mounts keep standby connections
+        patch(placement, CROWD=-1)
     if defect:
         DEFECTS[defect].patch()
     with tempfile.TemporaryDirectory(prefix="keelfs-sim-", dir="/dev/shm") as home:  # LMDB's syncs cost nothing there

@@ -1,0 +1,72 @@
+"""The standby connections at a node (docs/internals/proxies.md, "Standby connections").
+
+A session's secret buys one connection that may stay idle, and nothing else. Its later attach is checked like any other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol
+
+#: Without handshakes to slow them down, the mounts of a dead node attach in the same millisecond. A thousand attaches would
+#: stop the event loop for longer than an election timeout. So they begin in batches. At this pace, half of all sessions
+#: have begun before their clients try another node (dialer.py).
+BATCH: Final = 32
+_BATCH_S: Final = 0.05
+#: Each new standby checks this many older ones, and closes those of ended sessions.
+_CHECKED: Final = 2
+
+
+class Connection(Protocol):
+    def abort(self) -> None: ...
+
+
+class _Standby(NamedTuple):
+    connection: Connection
+    secret: bytes
+
+
+class Standbys:
+    """`may_stand_by` takes the number and the secret of a session."""
+
+    def __init__(self, may_stand_by: Callable[[int, bytes], bool]) -> None:
+        self._may_stand_by = may_stand_by
+        self._by_session: OrderedDict[int, _Standby] = OrderedDict()  # the least recently checked one first
+        self._batch = asyncio.Semaphore(BATCH)
+
+    def __len__(self) -> int:
+        return len(self._by_session)
+
+    def add(self, session: int, secret: bytes, connection: Connection) -> bool:
+        """Keep the connection, and close the session's earlier one. False if it may not stand by."""
+        if not self._may_stand_by(session, secret):
+            return False
+        if (earlier := self._by_session.pop(session, None)) is not None:
+            earlier.connection.abort()
+        for _ in range(min(_CHECKED, len(self))):
+            number, oldest = next(iter(self._by_session.items()))
+            if self._may_stand_by(number, oldest.secret):
+                self._by_session.move_to_end(number)
+            else:
+                self.close_one()
+        self._by_session[session] = _Standby(connection, secret)
+        return True
+
+    def remove(self, session: int, connection: Connection) -> None:
+        """The connection is closed, or attaches now."""
+        if (kept := self._by_session.get(session)) is not None and kept.connection is connection:
+            del self._by_session[session]
+
+    def close_one(self) -> bool:
+        """False if there is none."""
+        if not self._by_session:
+            return False
+        self._by_session.popitem(last=False)[1].connection.abort()
+        return True
+
+    async def turn(self) -> None:
+        """Wait until one more may attach."""
+        await self._batch.acquire()
+        asyncio.get_running_loop().call_later(_BATCH_S, self._batch.release)
