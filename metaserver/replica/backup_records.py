@@ -84,6 +84,7 @@ class _Walk:
         view = SnapshotView(txn, snapshot)
         self._view, self._inode, self._exists = Paged(view), view.inode, view.exists
         self._base = base
+        self._trash = txn.get(keys.trash(snapshot.volume))  # now: snapshots do not keep it, and this walk may begin much later
         self._linked: set[int] = set()  # files with several names that are done
         self._has_directory = lru_cache(4096)(self._leads_to_root)
 
@@ -99,7 +100,7 @@ class _Walk:
 
     def records(self) -> Iterator[_Record]:
         txn, volume = self._txn, self._snapshot.volume
-        yield keys.trash(volume), txn.get(keys.trash(volume)), False
+        yield keys.trash(volume), self._trash, False
         yield keys.owners(volume), None, True
         for key, value in txn.scan(keys.owners(volume)):
             if codec.decode_account(value).limits is not None:

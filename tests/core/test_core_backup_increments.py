@@ -53,13 +53,13 @@ class Series:
     def back_up(self, snapshot: catalog.Snapshot | None = None, pause: Callable[[], object] = bool) -> Backup:
         """Also compares the restored backup with a dump. Calls `pause` after each piece."""
         snapshot = snapshot or self.begin()
+        view = SnapshotView(self.world.txn, snapshot)
+        wanted = contents(tree_dump.file_of(view, Header(), reads.getattr(view, self.world.root)))
         since = (self.last.name, bytes.fromhex(self.last.position)) if self.last else ("", b"")
         pieces = backup_records.file_of(self, Header(), snapshot, *since)
         pieces = ((pause(), piece)[1] for piece in pieces)
         self.last = backups.save(self.store, "v", pieces, 0, snapshot.name.decode().removeprefix("backup-"), self.last)
-        view = SnapshotView(self.world.txn, snapshot)
-        wanted = tree_dump.file_of(view, Header(), reads.getattr(view, self.world.root))
-        assert contents(merging.dump_of(self.store, self.last)) == contents(wanted)
+        assert contents(merging.dump_of(self.store, self.last)) == wanted
         return self.last
 
     def interrupt(self, pieces: int) -> bool:
