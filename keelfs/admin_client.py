@@ -407,7 +407,9 @@ class AdminClient:
         try:
             yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, **self._options(None))
         except grpc.RpcError as error:
-            raise self._failure(node, error, reads=True).error from error
+            if _BROKE in str(failure := self._failure(node, error, reads=True).error):  # these calls only read
+                failure = ClientError(f"the connection to {node} broke; repeat the command", exit_code=failure.exit_code)
+            raise failure from error
 
     def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
         """Call the leader, wherever it is. `reads`: the call may be repeated."""

@@ -113,11 +113,18 @@ def saved_steps(parent: Path | None, task: object, say: Callable[[str], None]) -
                     leftover.unlink()
         found, began = steps.once(_TASK, lambda: [wanted, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"])
         if found != wanted:
-            why = f"{directory} belongs to another command, volume, store, release or set of options"
-            raise ClientError(f"{why}; repeat that command, or delete the directory to start over", exit_code=ExitCode.USAGE)
+            why = f"{directory} belongs to another run, of {began}: its command, options, volumes, stores or release differ"
+            raise ClientError(f"{why}; delete the directory, or give --resume another one", exit_code=ExitCode.USAGE)
         if resumes:
             say(f"resuming the run of {began}; to start over, delete {directory}")
-        yield steps
+        try:
+            yield steps
+        except ClientError as error:
+            error.args = (str(error).replace(f"{opened}/", f"{directory}/"),)
+            raise
+        except KeyboardInterrupt:
+            say(f"the progress is saved in {directory}; repeat the command to continue")
+            raise
 
 
 def _lock(directory: Path, fd: int) -> None:
@@ -134,4 +141,5 @@ def _explained(directory: Path | str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ClientError(f"cannot keep the progress in {directory}: {error.strerror}; check that disk, and repeat") from error
+        advice = "check the path of --resume and its free space"
+        raise ClientError(f"cannot keep the progress in {directory}: {error.strerror}; {advice}") from error

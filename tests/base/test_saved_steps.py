@@ -80,3 +80,9 @@ def test_a_directory_that_is_swapped_during_the_run_is_not_read(tmp_path: Path) 
         (tmp_path / FOLDER).rename(tmp_path / "aside")
         (tmp_path / "hostile" / FOLDER).rename(tmp_path / FOLDER)
         assert list(steps.once("step", lambda: ["own"])) == ["own"]
+
+
+def test_an_error_names_a_file_by_the_path_that_the_user_knows(tmp_path: Path) -> None:
+    with pytest.raises(ClientError) as raised, saved_steps(tmp_path, "task", print) as steps, steps.files("copy") as files:
+        raise ClientError(f"cannot write {files}")
+    assert str(raised.value) == f"cannot write {tmp_path / FOLDER}/copy.files"

@@ -202,7 +202,7 @@ def test_a_backup_that_resumes_writes_only_the_rest_and_counts_as_a_full_one(tmp
     series = interrupted_late(tmp_path)
     made = series.back_up()
     assert (made.base, made.interruptions) == ("", 1)
-    assert made.size < made.chain[0].size / 3
+    assert made.chain[1].size < made.size / 4
     assert backups.may_extend(made)
     backups.remove(series.store, "v", [made])
     assert not list(series.store.list("_backups/"))

@@ -138,8 +138,11 @@ def save(
 
 
 def _complete(store: ObjectStore, made: Backup, previous: Backup | None) -> Backup:
-    if previous is not None:
-        made = replace(made, base="" if previous.position else previous.name, interruptions=previous.interruptions)
+    if previous is not None and previous.position:  # all attempts together are one full backup
+        size, parts = sum([link.size for link in made.chain]), sum([len(link.checksums) for link in made.chain])
+        made = replace(made, size=size, parts=parts, interruptions=previous.interruptions)
+    elif previous is not None:
+        made = replace(made, base=previous.name, interruptions=previous.interruptions)
     _describe(store, made)
     # Until now, `remove` could not know that this backup needs the parts of its chain.
     deleted = _missing_link(store, made)

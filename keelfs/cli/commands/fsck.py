@@ -52,7 +52,7 @@ def _codes() -> Iterator[None]:
         fail_by_bug(error)
         raise typer.Exit(int(FsckExitCode.OPERATIONAL)) from error
     except KeyboardInterrupt as stopped:
-        say("cancelled; the repairs made so far are kept")
+        say("cancelled; any repairs made so far are kept")
         raise typer.Exit(int(FsckExitCode.CANCELLED)) from stopped
 
 
