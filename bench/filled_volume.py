@@ -19,8 +19,8 @@ from keelfs.core.codec import KeptAccount
 from keelfs.core.data import extents
 from keelfs.core.inode.usage import charged
 from keelfs.core.model import DIRECTORY_TYPE, FIRST_COOKIE, Extent, Usage
+from keelfs.core.numbers import counter
 from keelfs.core.space import quotas
-from keelfs.core.tree.inode_creation import counter
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_store import MAP_BYTES, LmdbStore

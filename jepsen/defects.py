@@ -122,16 +122,15 @@ def no_quotas() -> None:
 
 def numbers_again() -> None:
     """The number of the youngest file is given once more when that file is gone."""
-    from keelfs.core import keys
-    from keelfs.core.tree import inode_creation
+    from keelfs.core import keys, numbers
 
-    original = inode_creation.counter
+    original = numbers.counter
 
     def counter(txn: Any, key: bytes) -> int:
         number = original(txn, key)
         return number - 1 if key == keys.NEXT_INO and txn.get(keys.inode(number - 1)) is None else number
 
-    patch(inode_creation, counter=counter)
+    patch(numbers, counter=counter)
 
 
 class _Forgetful:

@@ -3,27 +3,32 @@
 - Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
   election takes a second or two) the call is repeated, for up to ELECTION_S.
 - A call is repeated on another node only if it certainly had no effect, or if it changes nothing.
+- A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
+  another group, use `of_group`, `of_volume` or `each_group`.
 - Questions about a node itself (status, members, digest) go only to the first node that answers.
 """
 
 from __future__ import annotations
 
 import errno as _errno
+import itertools
 import math
 import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeVar
 
 import grpc
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
-from keelfs.client.volume_url import parse_address
+from keelfs.client.volume_url import Address, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protos import (
     activity_pb2,
@@ -33,7 +38,10 @@ from keelfs.protos import (
     changelog_pb2,
     changelog_pb2_grpc,
     raft_pb2,
+    referral,
 )
+
+T = TypeVar("T")
 
 ELECTION_S: Final = 10.0
 _TIMEOUT_S: Final = 30.0
@@ -84,6 +92,20 @@ class _NotHere(Exception):
         self.leader = leader
 
 
+class _UnknownCall(ClientError):
+    """The server is of an older release."""
+
+
+class _Referred(ClientError):
+    """Another Raft group has to answer."""
+
+    def __init__(self, group: int, addresses: tuple[str, ...]) -> None:
+        why = "the Raft groups do not agree on which of them has the volume; check them with `keelfs status`, and try again"
+        super().__init__(why, exit_code=ExitCode.UNAVAILABLE)
+        self.group = group
+        self.addresses = addresses
+
+
 class AdminClient:
     """The Admin service of one cluster. `addresses`: any of its nodes, in the order in which they are tried."""
 
@@ -109,23 +131,105 @@ class AdminClient:
         self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them
         self._leader = ""
         self._served: set[str] = set()  # nodes that have answered, so their certificates are fine
+        self._groups: dict[int, AdminClient] = {}  # the clients that referrals and `of_group` have made
 
     def close(self) -> None:
+        for client in self._groups.values():
+            client.close()
         for channel in (*self._replaced, *self._channels.values()):
             channel.close()
 
-    def elsewhere(self, addresses: Sequence[str]) -> AdminClient:
+    def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False) -> AdminClient:
         """A client for another cluster, with the same certificate."""
-        tls = self._access.tls
-        return AdminClient(addresses, self._timeout_s, tls=tls.files if tls else None, insecure=self._access.insecure)
+        files = self._access.tls.files if self._access.tls else None
+        return AdminClient(addresses, self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
+
+    # Raft groups. The clients that these methods return are closed with this one.
+
+    def groups(self, *, at_leader: bool = False) -> list[admin_pb2.RaftGroup]:
+        """Empty in a cluster with one group. `at_leader`: with their loads, which needs the first group's leader."""
+        request = admin_pb2.ListGroupsRequest(at_leader=at_leader)
+        try:
+            return list(self._call("ListGroups", request, reads=True).groups)
+        except _UnknownCall:
+            return []
+
+    def set_group(self, number: int = 0, *, nodes: Sequence[str] = (), draining: bool = False) -> admin_pb2.RaftGroup:
+        """Replace a group's record. With the number 0, add a group."""
+        request = admin_pb2.RaftGroup(number=number, nodes=nodes, draining=draining)
+        return self._call("SetGroup", request)  # type: ignore[no-any-return]
+
+    def each_group(self) -> dict[int, AdminClient]:
+        """A client for each group, by number. In a cluster with one group, that is this one."""
+        near = parse_address(self.addresses[0])
+        return {one.number: self._client_of(one.number, _told(one.admin, near)) for one in self.groups()} or {1: self}
+
+    def of_group(self, number: int) -> AdminClient:
+        if (client := self.each_group().get(number)) is None:
+            why = f"there is no Raft group {number}; `keelfs cluster group list` shows the groups"
+            raise ClientError(why, exit_code=ExitCode.USAGE)
+        return client
+
+    def of_volume(self, name: str) -> AdminClient:
+        """The client of the group that has this volume now."""
+
+        def ask(client: AdminClient) -> Iterator[AdminClient]:
+            client._call_leader("GetVolume", admin_pb2.GetVolumeRequest(name=name), None, reads=True)
+            yield client
+
+        return next(self._referred(ask))
+
+    def _client_of(self, group: int, addresses: tuple[str, ...]) -> AdminClient:
+        if group not in self._groups:
+            self._groups.setdefault(group, self.elsewhere(addresses, hurried=self._hurried))
+        client = self._groups[group]
+        if set(client.addresses) != set(addresses):
+            client.addresses = addresses
+        client.metadata, client.election_s = self.metadata, self.election_s
+        return client
+
+    def _referred(self, ask: Callable[[AdminClient], Iterable[T]]) -> Iterator[T]:
+        """What `ask` yields at the group to which the referrals lead. They may lead in a circle while a volume moves."""
+        client, until_s = self, time.monotonic() + self.election_s
+        for hops in itertools.count(1):
+            begun = False
+            try:
+                for piece in ask(client):
+                    begun = True
+                    yield piece
+                return
+            except _Referred as there:
+                if begun:
+                    raise ClientError("the volume has moved to another Raft group; repeat the command") from None
+                if hops > _HOPS_MAX and time.monotonic() > until_s:
+                    raise
+                time.sleep(_AGAIN_S if hops > _HOPS_MAX else 0)
+                client = self._client_of(there.group, there.addresses)
 
     # volumes
 
-    def create_volume(self, name: str, settings_json: str, *, uid: int, gid: int, mode: int) -> admin_pb2.Volume:
-        request = admin_pb2.CreateVolumeRequest(name=name, settings_json=settings_json, uid=uid, gid=gid, mode=mode)
+    def create_volume(
+        self, name: str, settings_json: str, *, uid: int, gid: int, mode: int, group: int = 0
+    ) -> admin_pb2.Volume:
+        """`group`: 0 = the least loaded Raft group."""
+        request = admin_pb2.CreateVolumeRequest(
+            name=name, settings_json=settings_json, uid=uid, gid=gid, mode=mode, group=group
+        )
         return self._call("CreateVolume", request)  # type: ignore[no-any-return]
 
     def volumes(self) -> list[admin_pb2.Volume]:
+        """Those of all Raft groups. It fails if one of them does not answer."""
+        reply = self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True)
+        if not reply.has_groups:
+            return list(reply.volumes)
+        own = reply.volumes[0].group if reply.volumes else 0
+        others = [client for number, client in self.each_group().items() if number != own]
+        with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
+            found = itertools.chain(reply.volumes, *pool.map(AdminClient.own_volumes, others))
+        return sorted({one.id: one for one in found}.values(), key=lambda one: one.name)
+
+    def own_volumes(self) -> list[admin_pb2.Volume]:
+        """Those of this client's Raft group."""
         return list(self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True).volumes)
 
     def volume(self, name: str) -> admin_pb2.Volume:
@@ -157,8 +261,8 @@ class AdminClient:
         """Let the leader back up a volume; returns the backup as JSON."""
         return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_WHOLE_TREE_S).backup_json)
 
-    def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
-        request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)
+    def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool, group: int = 0) -> admin_pb2.LoadProgress:
+        request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt, group=group)
         return self._call("BeginLoad", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
 
     def load_nodes(self, volume: int, batch: int, nodes: bytes) -> None:
@@ -292,6 +396,9 @@ class AdminClient:
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
         """Changes as they happen, from the first node that provides them, until that node stops. If a node no longer has the
         requested changes, or has damaged ones, the next node is tried."""
+        return self._referred(partial(AdminClient._watch_here, request=request))
+
+    def _watch_here(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
         refused: ClientError | None = None
         for node in self.addresses:
             begun, stream = False, None
@@ -306,7 +413,7 @@ class AdminClient:
                 refused = refused or nobody.error
             except grpc.RpcError as error:
                 why = self._failure(node, error, reads=True).error
-                if begun or error.code() not in _OTHERS_MAY:
+                if begun or error.code() not in _OTHERS_MAY or isinstance(why, _Referred):
                     raise why from error
                 if refused is None or refused.exit_code == ExitCode.UNAVAILABLE:
                     refused = why
@@ -403,6 +510,9 @@ class AdminClient:
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
         """A node's streamed answer. It has no deadline: the node ends one that stalls, and keepalive notices a dead node."""
+        return self._referred(partial(AdminClient._pieces_here, method=method, request=request))
+
+    def _pieces_here(self, method: str, request: Any) -> Iterator[Any]:
         node = self._first_reachable()
         try:
             yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, **self._options(None))
@@ -413,6 +523,9 @@ class AdminClient:
 
     def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
         """Call the leader, wherever it is. `reads`: the call may be repeated."""
+        return next(self._referred(lambda client: [AdminClient._call_leader(client, method, request, timeout_s, reads=reads)]))
+
+    def _call_leader(self, method: str, request: Any, timeout_s: float | None, *, reads: bool) -> Any:
         until_s = time.monotonic() + self.election_s
         may_be_stale = reads and bool(self._served)  # gRPC may notice only at this call that a node has restarted
         while True:
@@ -468,6 +581,8 @@ class AdminClient:
             answer = call(request, **self._options(timeout_s or self._timeout_s))
         except grpc.RpcError as error:
             failure = self._failure(node, error, reads=reads)
+            if isinstance(failure.error, _Referred):
+                raise failure.error from None
             unheard = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 unheard, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
@@ -534,7 +649,10 @@ class AdminClient:
             late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(late, None)
         if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
-            return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
+            return _NotHere(_UnknownCall(f"the server at {node} does not know this call; upgrade the servers"), None)
+        if trailers.get("keelfs-reason") == referral.REASON and trailers.get(referral.GROUP_KEY, "").isdecimal():
+            there = _told(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
+            return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), there), None)
         number = trailers.get("keelfs-errno", "")
         value = int(number) if number.isdigit() else 0
         name = _errno.errorcode.get(value, "")
@@ -580,6 +698,10 @@ class AdminClient:
             return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
         why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
         return ClientError(why, exit_code=ExitCode.DENIED)
+
+
+def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:
+    return tuple([str(parse_address(one).told_by(node)) for one in addresses])
 
 
 def _wait_for_leader(failures: list[_NotHere], until_s: float) -> None:

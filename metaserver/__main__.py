@@ -37,6 +37,7 @@ def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
     option("--listen", help="host:port for clients")
     option("--admin", help="host:port for administration")
     option("--name", help="this node's name in its cluster")
+    option("--group", type=int, help="the Raft group that this process serves")
     option("--peer", dest="peer_listen", metavar="ADDRESS", help="host:port for the other nodes of the cluster")
     for whom in ("client", "admin", "peer"):
         option(f"--advertise-{whom}", metavar="ADDRESS", help="address announced to others")

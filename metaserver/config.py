@@ -41,6 +41,7 @@ class ServerConfig:
     admin: str = "127.0.0.1:7421"
     insecure: bool = False  # allow plaintext beyond this machine
     name: str = ""  # this node's in its cluster; "" = the one that the data directory knows
+    group: int = 1  # the Raft group that this process serves
     peer_listen: str | None = None
     advertise_client: str = ""
     advertise_admin: str = ""

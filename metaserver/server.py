@@ -35,7 +35,8 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.core import machine, reads
+from keelfs.core import keys, machine, reads
+from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.access.trust import Trust
@@ -50,6 +51,7 @@ from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
@@ -152,7 +154,14 @@ class Server:
 
         # What the node does while it leads.
         trust = Trust(config.tls, self._time.earliest_s)
-        self.policy: Final = Policy(self.store, self._node_names, self._time.earliest_s, self._time.latest_s, trust=trust)
+        self.policy: Final = Policy(
+            self.store,
+            self._node_names,
+            self._time.earliest_s,
+            self._time.latest_s,
+            trust=trust,
+            has_grants=lambda: config.group == catalog.FIRST or catalog.exists(self.store),
+        )
         self.resources = resources = self._resources()
         self._leadership = Leadership(resources, self._applier, self._cluster, self._role_change.set)
         self._verification: SelfVerification | None = None
@@ -175,10 +184,10 @@ class Server:
         self._history = UsageHistory(self.store, config.data_dir, self._time)
         activity = ActivityService(resources, self._leadership, self._history)
         self._feed = ChangelogService(resources, self._leadership, changelog)
-        mirror = MirrorService(resources, self._leadership)
-        gate = Gate(resources, self._leadership)
+        mirrors = MirrorService(resources, self._leadership)
+        gate, refer = Gate(resources, self._leadership), partial(referrals.for_attach, resources)
         self.ports: Final = Ports(
-            config, self._leadership, gate, self.admin, activity, self._feed, mirror, self._health.answers, self._fatal
+            config, self._leadership, gate, self.admin, activity, self._feed, mirrors, self._health.answers, self._fatal, refer
         )
 
     @property
@@ -252,6 +261,7 @@ class Server:
         self._recovered = True
         self._prefetcher.start()
         self._check_membership()
+        self._check_group()
         if self._replicator.status().index_last:
             self.resources.restart.found_state(next_slice(self.store))
         if self.config.statistics:
@@ -288,6 +298,13 @@ class Server:
             told = config.advertise_client or self._ready.listen
             if member.client != told:
                 _log.warning("the cluster announces another client address than this node's", sent_to=member.client, own=told)
+
+    def _check_group(self) -> None:
+        """Check that the state is that of the configured Raft group, or a new one. Raises ServerError."""
+        config = self.config
+        if (catalog.exists(self.store) or self.store.get(keys.NEXT_VOLUME)) and catalog.own_group(self.store) != config.group:
+            why = f"{config.data_dir} holds Raft group {catalog.own_group(self.store)}, not {config.group}"
+            raise ServerError(f"{why}; start the server on the node's own data directory", ServerExitCode.CONFIG)
 
     async def wait(self) -> None:
         """Return when the server is asked to stop. Raises ServerError when it cannot continue."""
@@ -358,6 +375,9 @@ class Server:
         """The names in the certificates of this cluster's nodes."""
         members = self._cluster.membership.members if self._cluster is not None and self._recovered else ()
         names = [member.name for member in members]
+        if self.config.group != catalog.FIRST and mirror.find(self.store) is None:
+            with contextlib.suppress(CorruptState):
+                names += first.nodes if (first := catalog.group(self.store, catalog.FIRST)) is not None else ()
         if self.config.tls is None:
             return names
         from keelfs.tls.contexts import contexts_of

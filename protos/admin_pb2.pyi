@@ -27,11 +27,13 @@ class CreateVolumeRequest(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     settings_json: _builtins.str
     uid: _builtins.int
     gid: _builtins.int
     mode: _builtins.int
+    group: _builtins.int
     def __init__(
         self,
         *,
@@ -40,10 +42,11 @@ class CreateVolumeRequest(_message.Message):
         uid: _builtins.int = ...,
         gid: _builtins.int = ...,
         mode: _builtins.int = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "mode", b"mode", "name", b"name", "settings_json", b"settings_json", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "group", b"group", "mode", b"mode", "name", b"name", "settings_json", b"settings_json", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -69,16 +72,19 @@ class ListVolumesReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
+    HAS_GROUPS_FIELD_NUMBER: _builtins.int
+    has_groups: _builtins.bool
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]: ...
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[Global___Volume] | None = ...,
+        has_groups: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_groups", b"has_groups", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -195,6 +201,7 @@ class Volume(_message.Message):
     TRASH_INODES_FIELD_NUMBER: _builtins.int
     CAN_SNAPSHOT_FIELD_NUMBER: _builtins.int
     HAS_BACKUP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     root: _builtins.int
@@ -213,6 +220,8 @@ class Volume(_message.Message):
     can_snapshot: _builtins.bool
     """BackupSnapshots works: the format has snapshots, and the volume can be changed here"""
     has_backup_snapshots: _builtins.bool
+    group: _builtins.int
+    """its Raft group; 0 in a cluster with one"""
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -236,10 +245,11 @@ class Volume(_message.Message):
         trash_inodes: _builtins.int = ...,
         can_snapshot: _builtins.bool = ...,
         has_backup_snapshots: _builtins.bool = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1861,6 +1871,241 @@ class RevokeGrantReply(_message.Message):
 Global___RevokeGrantReply: _TypeAlias = RevokeGrantReply  # noqa: Y015
 
 @_typing.final
+class RaftGroup(_message.Message):
+    """the first four are as in keelfs/core/cluster/catalog.py"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    FOUNDER_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    ADMIN_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    founder: _builtins.str
+    draining: _builtins.bool
+    volumes: _builtins.int
+    answers: _builtins.bool
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def client(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def admin(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the addresses of its nodes"""
+
+    @_builtins.property
+    def load(self) -> Global___GroupLoad:
+        """only from the first group's leader: whether the group's leader polls it, and its load"""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        founder: _builtins.str = ...,
+        draining: _builtins.bool = ...,
+        client: _abc.Iterable[_builtins.str] | None = ...,
+        admin: _abc.Iterable[_builtins.str] | None = ...,
+        volumes: _builtins.int = ...,
+        answers: _builtins.bool = ...,
+        load: Global___GroupLoad | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "answers", b"answers", "client", b"client", "draining", b"draining", "founder", b"founder", "load", b"load", "nodes", b"nodes", "number", b"number", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaftGroup: _TypeAlias = RaftGroup  # noqa: Y015
+
+@_typing.final
+class GroupLoad(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CPU_FIELD_NUMBER: _builtins.int
+    INODES_FIELD_NUMBER: _builtins.int
+    cpu: _builtins.float
+    inodes: _builtins.int
+    def __init__(
+        self,
+        *,
+        cpu: _builtins.float = ...,
+        inodes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu", b"cpu", "inodes", b"inodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupLoad: _TypeAlias = GroupLoad  # noqa: Y015
+
+@_typing.final
+class ListGroupsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_LEADER_FIELD_NUMBER: _builtins.int
+    at_leader: _builtins.bool
+    def __init__(
+        self,
+        *,
+        at_leader: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListGroupsRequest: _TypeAlias = ListGroupsRequest  # noqa: Y015
+
+@_typing.final
+class ListGroupsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftGroup]: ...
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[Global___RaftGroup] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListGroupsReply: _TypeAlias = ListGroupsReply  # noqa: Y015
+
+@_typing.final
+class ReadCatalogRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    LEADERSHIP_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    leadership: _builtins.int
+    changes: _builtins.int
+    """of the last reply that the group has applied"""
+    @_builtins.property
+    def load(self) -> Global___GroupLoad: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        load: Global___GroupLoad | None = ...,
+        leadership: _builtins.int = ...,
+        changes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "group", b"group", "leadership", b"leadership", "load", b"load"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadCatalogRequest: _TypeAlias = ReadCatalogRequest  # noqa: Y015
+
+@_typing.final
+class ReadCatalogReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEADERSHIP_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    leadership: _builtins.int
+    changes: _builtins.int
+    whole: _builtins.bool
+    """all other keys of the catalog are gone"""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """of the state; an empty value: the key is gone"""
+
+    @_builtins.property
+    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of the first group"""
+
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftGroup]:
+        """for their addresses"""
+
+    def __init__(
+        self,
+        *,
+        leadership: _builtins.int = ...,
+        changes: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        whole: _builtins.bool = ...,
+        counters: _abc.Iterable[_builtins.int] | None = ...,
+        groups: _abc.Iterable[Global___RaftGroup] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "counters", b"counters", "groups", b"groups", "keys", b"keys", "leadership", b"leadership", "values", b"values", "whole", b"whole"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadCatalogReply: _TypeAlias = ReadCatalogReply  # noqa: Y015
+
+@_typing.final
+class SetPlaceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    group: _builtins.int
+    moves: _builtins.int
+    release: _builtins.bool
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        group: _builtins.int = ...,
+        moves: _builtins.int = ...,
+        release: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "moves", b"moves", "name", b"name", "release", b"release"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetPlaceRequest: _TypeAlias = SetPlaceRequest  # noqa: Y015
+
+@_typing.final
+class SetPlaceReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetPlaceReply: _TypeAlias = SetPlaceReply  # noqa: Y015
+
+@_typing.final
 class DumpRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2029,6 +2274,7 @@ class BeginLoadRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     ADOPT_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     header: _builtins.bytes
     """the dump's, a keelfs.dump.v1.Header"""
@@ -2036,6 +2282,8 @@ class BeginLoadRequest(_message.Message):
     """where the objects are; "" = where the dump says"""
     adopt: _builtins.bool
     """the dump's volume is gone: its objects are this one's"""
+    group: _builtins.int
+    """as in CreateVolumeRequest"""
     def __init__(
         self,
         *,
@@ -2043,10 +2291,11 @@ class BeginLoadRequest(_message.Message):
         header: _builtins.bytes = ...,
         store: _builtins.str = ...,
         adopt: _builtins.bool = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "header", b"header", "name", b"name", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "group", b"group", "header", b"header", "name", b"name", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -160,6 +160,26 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
                 _registered_method=True)
+        self.ListGroups = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ListGroups',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListGroupsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGroupsReply.FromString,
+                _registered_method=True)
+        self.SetGroup = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetGroup',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.FromString,
+                _registered_method=True)
+        self.ReadCatalog = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ReadCatalog',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ReadCatalogRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ReadCatalogReply.FromString,
+                _registered_method=True)
+        self.SetPlace = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetPlace',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceReply.FromString,
+                _registered_method=True)
         self.Dump = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/Dump',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
@@ -402,6 +422,35 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListGroups(self, request, context):
+        """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
+        UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
+        from any node, without a majority
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetGroup(self, request, context):
+        """sets `nodes` and `draining`; number 0 adds a group
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadCatalog(self, request, context):
+        """these two are for the leaders of the other groups
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetPlace(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Dump(self, request, context):
         """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
         """
@@ -638,6 +687,26 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.OwnGrants,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
+            ),
+            'ListGroups': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListGroups,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGroupsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ListGroupsReply.SerializeToString,
+            ),
+            'SetGroup': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetGroup,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.SerializeToString,
+            ),
+            'ReadCatalog': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadCatalog,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ReadCatalogRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ReadCatalogReply.SerializeToString,
+            ),
+            'SetPlace': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPlace,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceReply.SerializeToString,
             ),
             'Dump': grpc.unary_stream_rpc_method_handler(
                     servicer.Dump,
@@ -1395,6 +1464,114 @@ class Admin:
             '/keelfs.admin.v1.Admin/OwnGrants',
             keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListGroups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ListGroups',
+            keelfs_dot_protos_dot_admin__pb2.ListGroupsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ListGroupsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetGroup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/SetGroup',
+            keelfs_dot_protos_dot_admin__pb2.RaftGroup.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RaftGroup.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadCatalog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ReadCatalog',
+            keelfs_dot_protos_dot_admin__pb2.ReadCatalogRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ReadCatalogReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPlace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/SetPlace',
+            keelfs_dot_protos_dot_admin__pb2.SetPlaceRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SetPlaceReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,6 +65,16 @@ class AdminStub:
     RevokeGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]
     OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]
     """those that the caller can use now; from any node, without a majority"""
+    ListGroups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]
+    """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
+    UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
+    from any node, without a majority
+    """
+    SetGroup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaftGroup, _admin_pb2.RaftGroup]
+    """sets `nodes` and `draining`; number 0 adds a group"""
+    ReadCatalog: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadCatalogRequest, _admin_pb2.ReadCatalogReply]
+    """these two are for the leaders of the other groups"""
+    SetPlace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetPlaceRequest, _admin_pb2.SetPlaceReply]
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
@@ -132,6 +142,16 @@ class AdminAsyncStub(AdminStub):
     RevokeGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]  # type: ignore[assignment]
     OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     """those that the caller can use now; from any node, without a majority"""
+    ListGroups: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]  # type: ignore[assignment]
+    """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
+    UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
+    from any node, without a majority
+    """
+    SetGroup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaftGroup, _admin_pb2.RaftGroup]  # type: ignore[assignment]
+    """sets `nodes` and `draining`; number 0 adds a group"""
+    ReadCatalog: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadCatalogRequest, _admin_pb2.ReadCatalogReply]  # type: ignore[assignment]
+    """these two are for the leaders of the other groups"""
+    SetPlace: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetPlaceRequest, _admin_pb2.SetPlaceReply]  # type: ignore[assignment]
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
@@ -346,6 +366,40 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListGrantsReply, _abc.Awaitable[_admin_pb2.ListGrantsReply]]:
         """those that the caller can use now; from any node, without a majority"""
+
+    @_abc_1.abstractmethod
+    def ListGroups(
+        self,
+        request: _admin_pb2.ListGroupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListGroupsReply, _abc.Awaitable[_admin_pb2.ListGroupsReply]]:
+        """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
+        UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
+        from any node, without a majority
+        """
+
+    @_abc_1.abstractmethod
+    def SetGroup(
+        self,
+        request: _admin_pb2.RaftGroup,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RaftGroup, _abc.Awaitable[_admin_pb2.RaftGroup]]:
+        """sets `nodes` and `draining`; number 0 adds a group"""
+
+    @_abc_1.abstractmethod
+    def ReadCatalog(
+        self,
+        request: _admin_pb2.ReadCatalogRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReadCatalogReply, _abc.Awaitable[_admin_pb2.ReadCatalogReply]]:
+        """these two are for the leaders of the other groups"""
+
+    @_abc_1.abstractmethod
+    def SetPlace(
+        self,
+        request: _admin_pb2.SetPlaceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetPlaceReply, _abc.Awaitable[_admin_pb2.SetPlaceReply]]: ...
 
     @_abc_1.abstractmethod
     def Dump(

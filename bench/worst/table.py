@@ -497,6 +497,7 @@ WITHOUT_ROW: Final = {
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore"),
         *("Admin.NoteStall", "report_owner", "SkipNumbers"),
+        *("Admin.ListGroups", "Admin.SetGroup", "Admin.ReadCatalog", "Admin.SetPlace", "SetGroup", "SetPlace", "JoinCatalog"),
         *[name for name in CALLS if name.startswith("Mirror.")],
     ),
     "they need S3 and concern one block, and `file_urls` makes the same checks": ("probe_store", "slice_urls", "read_block"),

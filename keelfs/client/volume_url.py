@@ -48,6 +48,10 @@ class Address:
         except ValueError:
             return False
 
+    def told_by(self, node: Address) -> Address:
+        """A single server that listens on all addresses of its machine does not know which one its clients use."""
+        return Address(node.host, self.port) if self.host in ("0.0.0.0", "::") else self
+
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 

@@ -436,6 +436,30 @@ class RaiseFormat:
 
 
 @_value
+class SetGroup:
+    """The fields of a Group (cluster/catalog.py)."""
+
+    number: int
+    nodes: tuple[str, ...]
+    founder: str
+    draining: bool
+
+
+@_value
+class SetPlace:
+    name: str
+    group: int
+    moves: int
+    how: int  # a catalog.How
+
+
+@_value
+class JoinCatalog:
+    group: int
+    counters: tuple[int, ...]  # of the first group
+
+
+@_value
 class CloseSession:
     session: int
     expired: bool
@@ -724,6 +748,9 @@ Op = (
     | RevokeGrant
     | RaiseFormat
     | SkipNumbers
+    | SetGroup
+    | SetPlace
+    | JoinCatalog
 )
 
 

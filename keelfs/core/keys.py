@@ -74,6 +74,8 @@ HISTORY: Final = b"y"
 VERSION: Final = b"v"
 CHANGED: Final = b"x"
 SCHEDULE: Final = b"o"
+RAFT_GROUP: Final = b"0"
+PLACE: Final = b"1"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -140,6 +142,8 @@ TABLE: Final = (
     Kind(VERSION, "saved version of a key", "ino u64, prefix, rest of the key, 0 u8, number u64", "volume, the value if any"),
     Kind(CHANGED, "key that changed after a snapshot", "number u64, the key", "volume u32"),
     Kind(SCHEDULE, "schedule of snapshots", "volume u32, directory u64", "version u8; hourly, daily, weekly, u16 each"),
+    Kind(RAFT_GROUP, "Raft group", "number u8", "version u8, JSON"),
+    Kind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -156,6 +160,7 @@ TIME: Final = b"Mtime"  # the steady time of the last entry, ns
 MIRROR: Final = b"Mmirror"  # the source of this mirror, and its progress (mirror.py)
 EPOCH: Final = b"Mepoch"  # the cluster that this one has replaced (succession.py)
 FENCE: Final = b"Mfence"  # the cluster that has replaced this one
+OWN_GROUP: Final = b"Mgroup"  # the number of this Raft group, if the cluster has several (cluster/catalog.py)
 
 #: The type of account in the key of an OWNER.
 USER: Final = b"u"
@@ -272,6 +277,14 @@ def mirrored_by(cluster: str) -> bytes:
 
 def grants(name: str) -> bytes:
     return GRANTS + name.encode()
+
+
+def raft_group(number: int) -> bytes:
+    return RAFT_GROUP + bytes([number])
+
+
+def place(name: str) -> bytes:
+    return PLACE + name.encode()
 
 
 def snapshot_name(volume: int, directory: int, name: bytes) -> bytes:

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, entry, keys, quarantine, volumes
 from keelfs.core.access import grant_table
-from keelfs.core.cluster import claims, forks, formats, mirror, succession
+from keelfs.core.cluster import catalog, claims, forks, formats, mirror, succession
 from keelfs.core.context import Context, journal_time
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
@@ -152,6 +152,9 @@ OPS: Final[dict[type, Operation]] = {
     entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
     entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True),
     entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
+    entry.SetGroup: Operation(catalog.set_group, since=formats.GROUPS),
+    entry.SetPlace: Operation(catalog.set_place, since=formats.GROUPS),
+    entry.JoinCatalog: Operation(catalog.join, since=formats.GROUPS),
 }
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")

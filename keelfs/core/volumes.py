@@ -14,13 +14,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core import entry as ops
 from keelfs.core.data import extents, slice_uses
 from keelfs.core.errors import CorruptState
 from keelfs.core.snapshots import history
 from keelfs.core.space import budgets
-from keelfs.core.tree import inode_creation
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Concerns every cluster that has any part of the state.
@@ -200,11 +199,11 @@ def _drop_slices(txn: WriteTxn, chunk: bytes) -> None:
 
 def counters(txn: ReadTxn) -> tuple[int, ...]:
     """The next number of each kind, in the order of keys.FIRST_NUMBER."""
-    return tuple([inode_creation.counter(txn, key) for key in keys.FIRST_NUMBER])
+    return tuple([numbers.counter(txn, key) for key in keys.FIRST_NUMBER])
 
 
-def set_counters(txn: WriteTxn, numbers: Sequence[int]) -> None:
+def set_counters(txn: WriteTxn, wanted: Sequence[int]) -> None:
     """Set the counters to the values that they have in another cluster."""
-    for key, number in zip(keys.FIRST_NUMBER, numbers, strict=True):
-        if inode_creation.counter(txn, key) != number:
+    for key, number in zip(keys.FIRST_NUMBER, wanted, strict=True):
+        if numbers.counter(txn, key) != number:
             txn.put(key, codec.encode_counter(number))

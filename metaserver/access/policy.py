@@ -59,7 +59,10 @@ class Policy:
         later_clock: Callable[[], float] = lambda: 0.0,
         *,
         trust: Trust | None = None,
+        has_grants: Callable[[], bool] = lambda: True,
     ) -> None:
+        """`has_grants`: False while a new Raft group waits for its copy of them."""
+        self._has_grants = has_grants
         self._txn = txn
         self.own_nodes: Final = own_nodes
         self.clock: Final = clock
@@ -85,7 +88,7 @@ class Policy:
         return [one for one in self._unrevoked(name) if not one.has_expired(self.clock())]
 
     def _unrevoked(self, name: str) -> Sequence[Grant]:
-        stored = grant_table.of_name(self._txn, name)
+        stored = grant_table.of_name(self._txn, name) if self._has_grants() else ()
         return [one for one in stored if one not in self.suspended] if self.suspended else stored
 
     def grants(self, caller: Caller) -> list[Grant]:

@@ -28,11 +28,12 @@ from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.admin import backup_snapshots, inode_info, recent_trash, snapshot_admin, status, summaries, trash_admin
 from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
+from keelfs.metaserver.admin.group_admin import GroupAdmin
 from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica import log_format, quota_accounts
@@ -59,7 +60,7 @@ async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str) -> i
     return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP), by=by), volume.name).count
 
 
-class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
+class AdminService(GroupAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     """Implements protos/admin.proto."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
@@ -76,6 +77,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         # Made here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
         await self._require_keys("", settings)
+        await self._place(name, request.group)
         await self._finalize_if_new(call)
         made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
         _require(await leader_state.writes.call(made, by=call.identity), name)
@@ -87,7 +89,8 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._reported(call=call)
         doomed = {} if call.is_polling else await status.doomed_counts(self._txn)
         volumes = list(reads.volumes(self._txn))
-        return admin_pb2.ListVolumesReply(volumes=[self._volume(volume, doomed.get(volume.id, 0)) for volume in volumes])
+        found = [self._volume(volume, doomed.get(volume.id, 0)) for volume in volumes]
+        return admin_pb2.ListVolumesReply(volumes=found, has_groups=referrals.has_groups(self._resources))
 
     @answering
     async def GetVolume(self, request: admin_pb2.GetVolumeRequest, context: object) -> admin_pb2.Volume:
@@ -114,6 +117,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             inodes = await _destroy_step(leader_state, volume, call.identity)
             removed += inodes
         slices = await self._forget_slices(leader_state, volume)
+        await leader_state.catalog.settle(volume.name)
         _log.info("volume destroyed", volume=volume.name, inodes=removed, slices=slices)
         return admin_pb2.DestroyVolumeReply(inodes=removed, slices=slices)
 
@@ -230,6 +234,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             quarantine=None if held is None else status.told_quarantine(volume.name, held),
             can_snapshot=held is None and backup_snapshots.are_possible(self._txn),
             has_backup_snapshots=backup_snapshots.exist(self._txn, volume),
+            group=self._resources.config.group if referrals.has_groups(self._resources) else 0,
         )
 
     # --- snapshots ---
@@ -290,6 +295,7 @@ class AdminService(ClusterAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
+        await self._place(check_volume_name(request.name), request.group)
         await self._finalize_if_new(call)
         return await self._dumps.begin(self._leader_state(), request, call.identity)
 

@@ -15,11 +15,14 @@ from typing import Any, Final, NoReturn
 import grpc
 
 from keelfs.core import reads
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.read_barrier import NoQuorum
@@ -79,7 +82,15 @@ class AdminPortService:
             raise not_leader(self.leader_admin())
         return leader_state
 
+    def _original(self) -> Original:
+        """The catalog, at the first Raft group's leader. Raises AdminError elsewhere."""
+        if not isinstance(kept := self._leader_state().catalog, Original):
+            raise referrals.for_call(self._resources, FIRST)
+        return kept
+
     def _find(self, name: str) -> Volume:
+        if home := referrals.other_home(self._resources, name):
+            raise referrals.for_call(self._resources, home)
         try:
             return reads.volume_by_name(self._txn, name)
         except FsError as error:

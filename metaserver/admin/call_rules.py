@@ -57,6 +57,14 @@ def authorize_visit(method: str, visitor: Caller) -> None:
         raise Denied("this login allows no actions; create another one with `keelfs token login --allow-actions`")
 
 
+def volume_named(method: str, request: Any) -> str:
+    """The volume whose Raft group has to answer a call; empty if there is none."""
+    if method in _OF_VOLUME:
+        return str(request.name)
+    volume = getattr(getattr(request, "whose", request), "volume", "")
+    return volume if isinstance(volume, str) and method not in OF_CATALOG else ""
+
+
 def _only_schedule(_: Grant, request: admin_pb2.SetVolumeRequest) -> None:
     try:
         changes = json.loads(request.settings_json)
@@ -103,6 +111,9 @@ RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "CreateVolume Repair Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
+    "Admin.ListGroups": Rule(_MIRROR + _OPERATOR),
+    "Admin.SetGroup": Rule(logged=True),
+    **_rows("Admin", "ReadCatalog SetPlace", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),
@@ -132,9 +143,14 @@ RULES: Final[dict[str, Rule]] = {
     "ServerReflection.ServerReflectionInfo": Rule(_OPERATOR),
 }
 
+#: The calls that the first Raft group answers.
+OF_CATALOG: Final = frozenset(_rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace", Rule()))
+_OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", Rule()))
+
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.
 VISITS: Final = frozenset(
     {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
+    | {"Admin.ListGroups"}
     | {"Admin.RecentTrash", "Admin.ReadSnapshots", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
     | {"Activity.Overview", "Activity.Mounts", "Activity.History", "Activity.Timeline", "Activity.NearlyFull"}
 )

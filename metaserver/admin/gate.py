@@ -22,13 +22,15 @@ import grpc
 
 from keelfs.base.log import get_logger
 from keelfs.core.access.grant import Grant, Role
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.admin.base_service import AdminPortService, abort
 from keelfs.metaserver.admin.call import Call, Connection
-from keelfs.metaserver.admin.call_rules import RULES, VISITS, authorize, authorize_visit
+from keelfs.metaserver.admin.call_rules import OF_CATALOG, RULES, VISITS, authorize, authorize_visit, volume_named
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
@@ -95,6 +97,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     authorize_visit(method, caller)
                 self._count(caller, ending)
                 grants = await self._authorize(method, caller, request)
+                self._refer(method, request, grants)
                 call = Call(caller, grants, None, context.abort, context.write)
                 call.is_polling = caller.dashboard is not None and method in VISITS
                 if call.role is Role.MOUNT:
@@ -109,6 +112,15 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             await abort(AdminError(errno.EACCES, "denied", str(refusal)), self, context)
         except AdminError as error:
             await abort(error, self, context)
+
+    def _refer(self, method: str, request: object, grants: tuple[Grant, ...]) -> None:
+        """Raise a referral if another Raft group has to answer. That needs no majority."""
+        if method in OF_CATALOG and self._resources.config.group != FIRST:
+            raise referrals.for_call(self._resources, FIRST)
+        volume = volume_named(method, request)
+        is_told = self._leadership.opened_s is not None and referrals.may_know(grants, volume)
+        if is_told and (home := referrals.other_home(self._resources, volume)):
+            raise referrals.for_call(self._resources, home)
 
     def _visitor(self, dashboard: Caller, address: str, login: str) -> Caller:
         """Raises Denied, AdminError."""

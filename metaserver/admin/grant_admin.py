@@ -12,13 +12,14 @@ from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
-from keelfs.core.cluster import formats, mirror
+from keelfs.core.cluster import catalog, formats, mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.admin import status
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError, require_success
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
@@ -44,7 +45,8 @@ class GrantAdmin(AdminPortService):
             await self._reported("" if grant.volume == ALL_VOLUMES else grant.volume)
         result = await self._apply(ops.AddGrant(grants.encode(grant)), call)
         _log.info("grant added", grant=grants.encode(grant))
-        return admin_pb2.AddGrantReply(replaced=result.existed, warnings=self._warnings(grant))
+        warnings = [*self._warnings(grant), *filter(None, [await self._unconfirmed()])]
+        return admin_pb2.AddGrantReply(replaced=result.existed, warnings=warnings)
 
     @answering
     async def ListGrants(self, request: admin_pb2.ListGrantsRequest, context: object) -> admin_pb2.ListGrantsReply:
@@ -77,7 +79,23 @@ class GrantAdmin(AdminPortService):
             await self._revoke(op, gone, call)
         revoked = list(map(grants.encode, gone))
         _log.info("grants revoked", grants=revoked)
+        if why := await self._unconfirmed():
+            raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
         return admin_pb2.RevokeGrantReply(grants_json=revoked)
+
+    async def _unconfirmed(self) -> str:
+        """Wait until the other Raft groups have the change. Returns a message if some do not."""
+        if not catalog.exists(self._txn):
+            return ""
+        missing = [one.number for one in catalog.groups(self._txn)[1:]]
+        if self._leadership.leader_state is not None:
+            missing = await self._original().unconfirmed()
+        if not missing:
+            return ""
+        return (
+            f"these Raft groups have not confirmed it: {', '.join(map(str, missing))}. They apply the old grants until they "
+            "reach the first group; check them with `keelfs cluster group list`"
+        )
 
     async def _revoke(self, op: ops.RevokeGrant, gone: list[Grant], call: Call) -> None:
         """A client must not keep its access by filling the log. The call still fails then, because nothing is durable."""
@@ -124,7 +142,8 @@ class GrantAdmin(AdminPortService):
     def _warnings(self, grant: Grant) -> Iterator[str]:
         if self._resources.config.tls is None:
             yield "this server runs without TLS, so it cannot tell clients apart and enforces no grants"
-        if grant.role is Role.MOUNT and grant.volume != ALL_VOLUMES and not self._has_directory(grant):
+        is_here = grant.volume != ALL_VOLUMES and not referrals.other_home(self._resources, grant.volume)
+        if grant.role is Role.MOUNT and is_here and not self._has_directory(grant):
             place = f"{grant.volume}/{grant.path.decode('utf-8', 'backslashreplace')}"
             yield f"there is no directory {place}; {grant.name} can mount it once it exists"
 

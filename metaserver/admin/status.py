@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keelfs import __version__
 from keelfs.base.paced import paced
-from keelfs.core import keys, quarantine, reads
+from keelfs.core import keys, numbers, quarantine, reads
 from keelfs.core.cluster import formats, succession
 from keelfs.core.errors import CorruptState
-from keelfs.core.tree import inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.activity.usage import usage_of
@@ -89,7 +88,7 @@ def _format(txn: ReadTxn) -> int:
 def next_slice(txn: ReadTxn) -> int:
     """0 if the counter is damaged."""
     try:
-        return inode_creation.counter(txn, keys.NEXT_SLICE)
+        return numbers.counter(txn, keys.NEXT_SLICE)
     except CorruptState:
         return 0
 

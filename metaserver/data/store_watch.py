@@ -18,12 +18,11 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core import keys, machine, reads
+from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import succession
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
-from keelfs.core.tree import inode_creation
 from keelfs.metaserver.buckets import Buckets
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
@@ -135,7 +134,7 @@ class StoreWatch:
         the record is from before that: `keelfs mirror promote` has not claimed the objects yet."""
         turn = succession.predecessor(self._txn)
         is_former = turn is not None and (turn.cluster, turn.own) == (record.cluster, self._resources.cluster_id())
-        if is_former and record.next_slice < inode_creation.counter(self._txn, keys.NEXT_SLICE):
+        if is_former and record.next_slice < numbers.counter(self._txn, keys.NEXT_SLICE):
             return ""
         return f"volume {record.name[:_ID_MAX]!r} of cluster {record.cluster[:_ID_MAX]!r}"
 

@@ -14,7 +14,11 @@ from typing import Final
 
 from keelfs.core import machine, reads
 from keelfs.core.cluster import formats, mirror
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.background import snapshot_space, space
+from keelfs.metaserver.groups.catalog import Catalog
+from keelfs.metaserver.groups.copy import Copy
+from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.replica.observers import Observers
@@ -59,6 +63,13 @@ class LeaderState(ServingState):
             if self.barrier is not None and not self.is_mirror
             else None
         )
+        self.catalog: Final[Catalog] = (
+            Original(resources, self.writes) if config.group == FIRST else Copy(resources, self.writes, self._is_shown)
+        )
+
+    async def _is_shown(self) -> None:
+        if self.downlinks is not None:
+            await self.downlinks.applied()
 
     def _make_writes(self, source: mirror.Mirror | None) -> Writes:
         resources, config, store = self._resources, self._resources.config, self._resources.store
@@ -101,6 +112,7 @@ class LeaderState(ServingState):
             self.background.deletes,
             self.tables.reservations,
             self.tables.interest,
+            self.catalog,
             each_entry=each_entry,
             on_costly=self.streams.on_costly,
         )
@@ -119,6 +131,7 @@ class LeaderState(ServingState):
             self.leases.load([one for one in sessions if not one.dormant])
             self.stores.load()
             self.background.start_writers(tasks, self._objects)
+            tasks.start("catalog", self.catalog.run)
         self.mirroring.start(tasks)
         self.background.start(tasks)
         super().begin()

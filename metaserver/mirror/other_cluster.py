@@ -36,6 +36,7 @@ class CallFailed(MetaserverError):
         self.code = error.code()
         self.reason = str(trailers.get("keelfs-reason", ""))
         self.leader = str(trailers.get("keelfs-leader", ""))
+        self.errno = int(number) if (number := str(trailers.get("keelfs-errno", ""))).isdecimal() else 0
 
 
 @contextlib.asynccontextmanager
@@ -71,9 +72,11 @@ def _open_channel(address: str, pem: PemBytes | None) -> grpc.aio.Channel:
 
 
 class OtherCluster:
-    """A client for another cluster. `source`: its nodes' admin addresses, comma-separated. Call `aclose` in any case."""
+    """A client for another cluster. `source`: its nodes' admin addresses, comma-separated. `stub`: of the service that it
+    calls. Call `aclose` in any case."""
 
-    def __init__(self, source: str, tls: TlsFiles | None) -> None:
+    def __init__(self, source: str, tls: TlsFiles | None, stub: Any = changelog_pb2_grpc.MirrorStub) -> None:
+        self._stub = stub
         self.source = source
         self.leader = ""  # the node that answered last
         self._tls = tls
@@ -96,7 +99,7 @@ class OtherCluster:
         return made
 
     async def call(self, method: str, request: Any, timeout_s: float = _NODE_S) -> Any:
-        """Call a method of the Mirror service on the leader. Raises CallFailed with the last refusal."""
+        """Call a method on the leader. Raises CallFailed with the last refusal."""
         line = [*([self.leader] if self.leader else []), *self.source.split(",")]
         failure: CallFailed | None = None
         hops = 0
@@ -122,7 +125,7 @@ class OtherCluster:
     async def at(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S) -> Any:
         """Call a method on one node. Raises CallFailed."""
         try:
-            return await getattr(changelog_pb2_grpc.MirrorStub(self._to(node)), method)(request, timeout=timeout_s)
+            return await getattr(self._stub(self._to(node)), method)(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 

@@ -34,7 +34,7 @@ from keelfs.metaserver.port.standbys import Standbys
 from keelfs.metaserver.proxy import link
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.serving.session_streams import SessionStreams
-from keelfs.metaserver.session.endings import GONE, Ending, broken
+from keelfs.metaserver.session.endings import GONE, STARTING, Ending, broken
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
@@ -62,6 +62,9 @@ _REFUSED: Final = (
     *("protocol", "bad-frame", "no-volume", "no-subdir", "not-a-directory"),
 )
 
+#: Returns the referral for a first frame whose volume is in another Raft group.
+Refer = Callable[[bytes, caller.Caller], Ending | None]
+
 
 class Proxying(Protocol):
     """The part of Leadership that concerns proxies."""
@@ -82,6 +85,7 @@ class FramedListener(Listener):
         tls: Callable[[], ssl.SSLContext] | None = None,
         limits: PortLimits | None = None,
         proxying: Proxying | None = None,
+        refer: Refer = lambda raw, who: None,
     ) -> None:
         super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
         self.refusals: Final = _Refusals()
@@ -89,6 +93,7 @@ class FramedListener(Listener):
         self.standbys: Final = Standbys(proxying.may_stand_by if proxying is not None else lambda session, secret: False)
         self.refused.update(dict.fromkeys(_REFUSED, 0))
         self._current = current
+        self._refer = refer
         self._redirects = (0, 0)  # a second, and how many it has had
 
     async def close(self, grace_s: float) -> None:
@@ -111,6 +116,8 @@ class FramedListener(Listener):
     async def begin(self, raw: bytes, who: caller.Caller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
         """Attach a client with its first frame: as the leader, or else as a proxy."""
         own = self._current()
+        if own is not STARTING and (referral := self._refer(raw, who)) is not None:
+            return referral
         streams = self._proxy_for(raw) if isinstance(own, Ending) else own
         if streams is None:
             assert isinstance(own, Ending)
@@ -118,6 +125,8 @@ class FramedListener(Listener):
         begun = await streams.begin(raw, who)
         if not isinstance(begun, Ending):
             return streams, *begun
+        if (referral := self._refer(raw, who)) is not None:  # the state has changed meanwhile
+            return referral
         if isinstance(own, Ending) and begun.reason != "no-session":  # a proxy's state may be too old for other verdicts
             return self._redirect(own)
         if begun.reason in _REFUSED:

@@ -25,7 +25,7 @@ from keelfs.metaserver.config import SOCKETS, ServerConfig, ServerError, split_a
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
-from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.port.client_port import FramedListener, Refer
 from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
@@ -68,7 +68,9 @@ class Ports:
         mirror: MirrorService,
         health_answers: health.aio.HealthServicer,
         on_fatal: Callable[[BaseException], None],
+        refer: Refer,
     ) -> None:
+        self._refer = refer
         self._config = config
         self._leadership = leadership
         self._gate = gate
@@ -88,7 +90,9 @@ class Ports:
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
-        self._clients = FramedListener(self._leadership.current, self._on_fatal, for_clients, limits.clients, self._leadership)
+        self._clients = FramedListener(
+            self._leadership.current, self._on_fatal, for_clients, limits.clients, self._leadership, self._refer
+        )
         self._grpc = AdminPort(
             self._make_grpc,
             config.data_dir / SOCKETS,

@@ -6,13 +6,11 @@ import secrets
 from collections.abc import Callable
 from typing import Final
 
-from keelfs.core.cluster.forks import APART
+from keelfs.core.cluster.forks import APART, RESTART
 from keelfs.core.entry import Item, Result, SkipNumbers
 from keelfs.raft.errors import ReplicationError
 
-#: A start skips at least this many slice numbers.
-RESTART: Final = 1 << 26
-#: It adds a random part of the numbers below _HORIZON, at most a 2,048th: a server that crashes in a loop must not use up all.
+#: A start adds a random part of the numbers below _HORIZON, at most a 2,048th: a crash loop must not use up all.
 _HORIZON: Final = 1 << 46
 
 

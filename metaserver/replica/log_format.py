@@ -242,6 +242,9 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "revoke_grant": _same(ops.RevokeGrant),
     "skip_numbers": _same(ops.SkipNumbers),
     "raise_format": _same(ops.RaiseFormat)._replace(read=_raise_format),
+    "set_group": _same(ops.SetGroup),
+    "set_place": _same(ops.SetPlace),
+    "join_catalog": _same(ops.JoinCatalog),
 }
 _FIELDS: Final = {row.kind: name for name, row in SERVICE_OPS.items()}
 

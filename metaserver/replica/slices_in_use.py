@@ -25,9 +25,9 @@ from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Inode
+from keelfs.core.numbers import counter
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import history
-from keelfs.core.tree.inode_creation import counter
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica import state_reader
 from keelfs.metaserver.store import spool

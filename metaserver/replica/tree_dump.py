@@ -23,9 +23,9 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.inode import acl
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.model import Inode, Volume
+from keelfs.core.numbers import counter
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
-from keelfs.core.tree.inode_creation import counter
 from keelfs.core.txn import ReadTxn
 from keelfs.protos import dump_frames, wide_times
 from keelfs.protos.dump_pb2 import Batch, Chunk, End, Header, Inline, Limits, Node, Origin, Owner, Xattr

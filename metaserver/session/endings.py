@@ -19,6 +19,7 @@ class Ending(NamedTuple):
     leader: str = ""
     request: int = 0  # the id of one that must not be sent again
     stays: bool = False  # the client attaches again on the same connection
+    referral: tuple[str, ...] = ()  # `of` drops it: a mirror must not send its clients to the source
 
     @classmethod
     def of(cls, end: End) -> Ending:

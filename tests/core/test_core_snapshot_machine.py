@@ -44,7 +44,7 @@ OF_SNAPSHOTS = b"awnjiyvx"
 #: These change no key of a volume. A mirror's record only wraps other operations.
 OF_CLUSTER = {
     *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore),
-    *(e.Fence, e.AddGrant, e.RevokeGrant, e.SkipNumbers, e.RaiseFormat),
+    *(e.Fence, e.AddGrant, e.RevokeGrant, e.SkipNumbers, e.RaiseFormat, e.SetGroup, e.SetPlace, e.JoinCatalog),
 }
 NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.LeaseIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)
 Copy = dict[bytes, tuple[Any, ...]]

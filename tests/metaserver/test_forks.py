@@ -28,6 +28,7 @@ from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
+from keelfs.core.cluster import forks
 from keelfs.core.entry import LEASE_SLICES
 from keelfs.metaserver.replica import distances
 from keelfs.objects import ownership
@@ -148,7 +149,7 @@ async def test_a_copy_of_a_data_directory_leases_other_slices_than_the_original(
         async with serving(tmp_path / name, volume=False) as site:
             firsts.append((await numbers(site))[0])
             assert (await numbers(site))[0] == firsts[-1] + COUNT  # once for each start
-    assert min(firsts) > distances.RESTART
+    assert min(firsts) > forks.RESTART
     assert firsts[0] != firsts[1]
 
 

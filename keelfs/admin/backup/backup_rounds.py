@@ -61,9 +61,9 @@ class Done(NamedTuple):
 def run(
     client: AdminClient, now_s: float, *, names: frozenset[str] = frozenset(), due_only: bool, progress: Progress = silent
 ) -> Iterator[Done]:
-    """Back up all volumes, or those in `names`; with `due_only` only those whose last backup is old enough. The result is saved
-    with the volume, so that every node can report it."""
-    volumes = [client.volume(name) for name in names] or client.volumes()
+    """Back up all volumes, or those in `names`; with `due_only` only those of the client's Raft group whose last backup is old
+    enough. The result is saved with the volume, so that every node can report it."""
+    volumes = [client.volume(name) for name in names] or (client.own_volumes() if due_only else client.volumes())
     if not due_only:
         _require_admin(client)
     for volume in volumes:

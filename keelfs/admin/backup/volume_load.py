@@ -47,6 +47,7 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
     for frame in frames:
         if begun is None:
             begun = _begin(client, frame, name, store, adopt, force)
+            client = client.of_volume(name)
         elif frame.kind == dump_frames.BATCH:
             if batch >= begun.batches:
                 _patiently(functools.partial(client.load_nodes, begun.volume_id, batch, frame.message))
@@ -90,6 +91,6 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
             elif has_backups:  # the new volume writes below another prefix
                 sharing.declare(opened, origin.prefix, sharing.BACKUPS, sharing.EVERY_SLICE)
-        made = next(one for one in client.volumes() if one.name == name and not one.destroyed)
-        store_owner.claim(client, made, opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
+        client = client.of_volume(name)
+        store_owner.claim(client, client.volume(name), opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
     return begun

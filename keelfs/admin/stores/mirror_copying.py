@@ -232,7 +232,7 @@ class MirrorCopier:
 
     def _learn_places(self) -> None:
         places: dict[int, Place | None] = {0: None}  # files that were not chosen
-        for volume in self._client.volumes():
+        for volume in self._client.own_volumes():
             settings = VolumeSettings.parse(volume.settings_json)
             if self._store:
                 source, target = settings.store_url, self._store

@@ -66,13 +66,22 @@ def _probe(store: ObjectStore, url: str) -> None:
         raise ObjectStoreError(why, transient=False, exit_code=error.exit_code) from error
 
 
+def _exists(client: AdminClient, name: str) -> bool:
+    try:
+        client.volume(name)
+    except ClientError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return False
+    return True
+
+
 def create_volume(
-    client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None
+    client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None, group: int = 0
 ) -> admin_pb2.Volume:
     """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
-    process was given a key. Raises ClientError."""
-    existing = {volume.name for volume in client.volumes()}  # first, so that without a server nothing is created in the store
-    if name in existing:
+    process was given a key. `group`: its Raft group; 0 = the least loaded one. Raises ClientError."""
+    if _exists(client, name):  # first, so that without a server nothing is created in the store
         raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
     if (keys := site_settings().key_source()) is not None:
         settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}
@@ -84,6 +93,8 @@ def create_volume(
         )
     settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
     uid, gid = owner or (os.getuid(), os.getgid())
-    made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755)
-    store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
+    made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755, group=group)
+    store_owner.claim_at(
+        client.of_volume(name) if made.group else client, made, store_owner.Effort.FORCED
+    )  # the store has no other volume's objects
     return made

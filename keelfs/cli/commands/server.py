@@ -132,6 +132,7 @@ def server(
     limits: Group[LimitOptions],
     jobs: Group[JobOptions],
     logs: Group[LogOptions],
+    group: Annotated[int, typer.Option(hidden=True)] = 1,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Run a metadata server. Ctrl-C or SIGTERM stops it cleanly."""
@@ -147,6 +148,7 @@ def server(
         config = configured(data, asdict(addresses) | files, security.insecure)
         config = replace(
             jobs.applied_to(limits.applied_to(config)),
+            group=group,
             statistics=defaults.statistics,
             dashboard_command=(*_KEELFS, "cluster", "dashboard") if dashboard else (),
         )

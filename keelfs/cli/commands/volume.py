@@ -37,6 +37,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of
 from keelfs.core.model import implied_inodes
+from keelfs.core.numbers import GROUPS_MAX
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings, source_url, stored_source
 from keelfs.protos import admin_pb2
@@ -57,6 +58,7 @@ def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
     return {
         "name": volume.name,
         "id": volume.id,
+        **({"group": volume.group} if volume.group else {}),
         "root": volume.root,
         "created_ns": volume.created_ns,
         "bytes_used": volume.bytes_used,
@@ -117,6 +119,9 @@ def format_volume(
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
+    group: Annotated[
+        int, typer.Option(min=0, max=GROUPS_MAX, help="Raft group, if there are several.", show_default="the least loaded")
+    ] = 0,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -138,7 +143,7 @@ def format_volume(
     if compression not in (None, Compression.NONE):
         wanted["compression"] = compression
     with asked(url, admin_at) as client:
-        made = create_volume(client, target.volume, wanted)
+        made = create_volume(client, target.volume, wanted, group=group)
     if as_json:
         emit_json(describe(made))
     else:
@@ -153,13 +158,15 @@ def list_volumes(server: ServerArgument = "", admin_at: AdminOption = "", as_jso
     if as_json:
         emit_json([describe(volume) for volume in volumes])
         return
+    grouped = any(volume.group for volume in volumes)
     emit_table(
         "",
-        ("name", "id", "used", "inodes", "store", "state"),
+        ("name", "id", *["group"] * grouped, "used", "inodes", "store", "state"),
         (
             (
                 volume.name,
                 volume.id,
+                *[volume.group] * grouped,
                 size_text(volume.bytes_used),
                 volume.inodes_used,
                 json.loads(volume.settings_json).get("store", ""),

@@ -304,6 +304,9 @@ class Dialer:
             except StreamEnded as ended:
                 del attempts[task]
                 failures.append((address, ended))
+                if ended.referral:
+                    turn.referred(address, self.placement.guessed([node.told_by(address) for node in ended.referral]))
+                    continue
                 if ended.pending or (ended.verdict and self.placement.takes_any_node):
                     self._note_abandoned()
                 turn.failed(address, None if ended.hint == avoid else ended.hint)

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.errors import ClientError
 from keelfs.client.session.cache_lease import lease_time
+from keelfs.client.session.redial import LEARNED_MAX
 from keelfs.client.session.tls import TLS_ADVICE, Access
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream, Disconnected, NotANode
@@ -85,6 +86,7 @@ class StreamEnded(ClientError):
         pending: bool = False,
         reset: bool = False,
         request: int = 0,
+        referral: tuple[Address, ...] = (),
     ) -> None:
         super().__init__(text)
         self.end = end
@@ -93,6 +95,7 @@ class StreamEnded(ClientError):
         self.pending = pending
         self.reset = reset
         self.request = request  # as in End
+        self.referral = referral  # the nodes of the Raft group that has the volume
 
 
 async def open_stream(
@@ -193,7 +196,12 @@ def _from_end_frame(end: pb.End) -> StreamEnded:
             hint = parse_address(end.leader)
         except ClientError:
             detail = f"{detail} (it names {end.leader[:80]!r} as the leader, which is not an address)"
-    return StreamEnded(what, f"{detail} ({end.reason})" if end.reason else detail, verdict=True, hint=hint, request=end.request)
+    referral = []
+    for text in end.referral[:LEARNED_MAX]:
+        with contextlib.suppress(ClientError):
+            referral.append(parse_address(text))
+    text = f"{detail} ({end.reason})" if end.reason else detail
+    return StreamEnded(what, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
 
 
 def _tls_failure(error: ssl.SSLError) -> StreamEnded:

@@ -94,6 +94,12 @@ class Round:
             self._line.remove(hint)
         self._line.appendleft(hint)
 
+    def referred(self, address: Address, nodes: Sequence[Address]) -> None:
+        """The node's Raft group lacks the volume. The nodes that it has named come next, unless they were tried."""
+        self._under_way.discard(address)
+        if len(self._tries) < 2 * LEARNED_MAX:
+            self._line = deque(dict.fromkeys([*[node for node in nodes if node not in self._tries], *self._line]))
+
 
 class Doubt(enum.Flag):
     """What to do about a stream that may be dead."""

@@ -45,11 +45,16 @@ def of_name(txn: ReadTxn, name: str) -> tuple[Grant, ...]:
     key = keys.grants(name)
     value = txn.get(key)
     if value is None:
-        return (FIRST_ADMIN,) if name == FIRST_ADMIN.name else ()
+        return by_default(name)
     try:
         return decode(key, value)
     except CorruptState:
         return ()
+
+
+def by_default(name: str) -> tuple[Grant, ...]:
+    """The grants of an identity without a key."""
+    return (FIRST_ADMIN,) if name == FIRST_ADMIN.name else ()
 
 
 def every(txn: ReadTxn) -> Iterator[Grant]:

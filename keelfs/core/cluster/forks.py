@@ -10,16 +10,18 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
-from keelfs.core import codec, keys, session_closing
+from keelfs.core import codec, keys, numbers, session_closing
+from keelfs.core.cluster import catalog
 from keelfs.core.context import Context
 from keelfs.core.entry import Result, SkipNumbers
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import ORIGIN_SHIFT
-from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 #: More numbers than a cluster uses between two forks.
 APART: Final = 1 << 40
+#: A start skips at least this many slice numbers.
+RESTART: Final = 1 << 26
 #: A store's record raises the counter no further, because whoever has the store's keys can forge it.
 FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 
@@ -27,7 +29,8 @@ FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 def skip(txn: WriteTxn, _ctx: Context, op: SkipNumbers) -> Result:
     """A fork also closes all sessions: their mounts may have used more of their leased numbers than this state knows."""
     if not op.is_fork:
-        _add(txn, keys.NEXT_SLICE, op.distance)
+        # A Raft group has only a part of the numbers. A restart must skip as many of its own as a single group would.
+        _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
         return Result()
     raise_counters(txn, op.distance)
     for number in [keys.number_at(key) for key, _ in txn.scan(keys.SESSION) if len(key) == len(keys.session(0))]:
@@ -45,9 +48,9 @@ def raise_counters(txn: WriteTxn, distance: int) -> None:
 
 def raise_slices(txn: WriteTxn, floor: int) -> None:
     """Lease no slice number below `floor` any more."""
-    _add(txn, keys.NEXT_SLICE, max(min(floor, FLOOR_MAX) - inode_creation.counter(txn, keys.NEXT_SLICE), 0))
+    _add(txn, keys.NEXT_SLICE, max(min(floor, FLOOR_MAX) - numbers.counter(txn, keys.NEXT_SLICE), 0))
 
 
 def _add(txn: WriteTxn, counter: bytes, distance: int) -> None:
     with contextlib.suppress(CorruptState):  # a damaged counter gives no numbers
-        txn.put(counter, codec.encode_counter(inode_creation.counter(txn, counter) + distance))
+        txn.put(counter, codec.encode_counter(numbers.counter(txn, counter) + distance))

@@ -23,6 +23,7 @@ BATCHES: Final = 8
 PROXIES: Final = 8  # changes no bytes, but shows that every node takes links
 COPIES: Final = 8  # state images contain LMDB's copy of the state
 KEY_RANGES: Final = 8  # markers name a range of keys
+GROUPS: Final = 8  # several Raft groups, moves and junctions
 NEWEST: Final = SNAPSHOTS
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"

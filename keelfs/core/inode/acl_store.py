@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.codec import KeptAcl
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl
@@ -39,8 +39,7 @@ def number_of(txn: ReadTxn, volume: int, value: bytes) -> int:
     found = txn.get(keys.acl_number(digest(volume, value)))
     if found is not None:
         return codec.decode_counter(found)
-    following = txn.get(keys.NEXT_ACL)
-    return keys.FIRST_NUMBER[keys.NEXT_ACL] if following is None else codec.decode_counter(following)
+    return numbers.next_free(txn, keys.NEXT_ACL)
 
 
 def use(txn: WriteTxn, volume: int, value: bytes) -> int:

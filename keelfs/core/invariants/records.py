@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, quarantine
 from keelfs.core.access import grant, grant_table
+from keelfs.core.cluster import catalog as groups
 from keelfs.core.cluster import claims, formats, mirror, succession
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
@@ -158,4 +159,6 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.CHANGED: Kind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
+    keys.RAFT_GROUP: _exactly(1, groups.decode_group),
+    keys.PLACE: Kind(1, _VOLUME_NAME_MAX, _value(groups.decode_place)),
 }

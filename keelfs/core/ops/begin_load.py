@@ -12,7 +12,7 @@ import errno
 import json
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.codec import Load
 from keelfs.core.context import Context
 from keelfs.core.entry import BeginLoad, CreateVolume, Result
@@ -21,7 +21,6 @@ from keelfs.core.model import ORIGINS_MAX
 from keelfs.core.naming import require_volume_name
 from keelfs.core.ops import create_volume
 from keelfs.core.settings import parse_object, parse_settings
-from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 NODES_MAX: Final = 1 << 48
@@ -37,32 +36,35 @@ def apply(txn: WriteTxn, ctx: Context, op: BeginLoad) -> Result:
         return _go_on(txn, codec.decode_count(taken), op)
     if not 0 < op.nodes_max <= NODES_MAX or not 0 < len(op.dump) <= _DUMP_MAX or not op.dump.isascii():
         raise FsError(errno.EINVAL, f"a dump {op.dump[:80]!r} of at most {op.nodes_max} nodes cannot be")
-    numbers = [one.number for one in op.origins]
-    if len(set(numbers)) != len(numbers) or len(numbers) > VOLUME_ORIGINS_MAX or max(numbers, default=0) > ORIGINS_MAX:
+    old = [one.number for one in op.origins]
+    if len(set(old)) != len(old) or len(old) > VOLUME_ORIGINS_MAX or max(old, default=0) > ORIGINS_MAX:
         raise FsError(errno.EINVAL, f"a volume's slices have at most {VOLUME_ORIGINS_MAX} origins, each once")
-    first = inode_creation.counter(txn, keys.NEXT_ORIGIN)
-    if first + len(numbers) > ORIGINS_MAX:
-        raise FsError(errno.ENOSPC, f"this cluster has loaded {ORIGINS_MAX} dumps; load into a new one")
+    new, following = list[int](), numbers.counter(txn, keys.NEXT_ORIGIN)
+    for _ in old:
+        new.append(numbers.next_free(txn, keys.NEXT_ORIGIN, start=following))
+        following = new[-1] + 1
+    if following > ORIGINS_MAX:
+        raise FsError(errno.ENOSPC, f"this cluster has used its {ORIGINS_MAX} numbers for loaded dumps; load into a new one")
     origins = {
-        str(first + at): {"prefix": one.prefix, "owned": one.owned, "last": one.last, "uuid": one.uuid}
-        for at, one in enumerate(op.origins)
+        str(number): {"prefix": one.prefix, "owned": one.owned, "last": one.last, "uuid": one.uuid}
+        for number, one in zip(new, op.origins, strict=True)
     }
     settings = parse_object(op.settings_json) | {"origins": origins}
     text = json.dumps(settings, sort_keys=True, separators=(",", ":"))
     parse_settings(text)
     # The trash comes with the dump or from finish_load: an inode created here would take the number of a node.
     without_trash = json.dumps(settings | {"trash_days": 0})
-    made = create_volume.apply(txn, ctx, CreateVolume(op.name, without_trash, 0, 0, 0o755))
+    made = create_volume.apply(txn, ctx, CreateVolume(op.name, without_trash, 0, 0, 0o755), op.nodes_max)
     if made.inode is None:
         raise CorruptState(f"volume {made.first} was made without a root")
-    load = Load(op.dump, made.inode.ino, op.nodes_max, 0, 0, tuple([(old, first + at) for at, old in enumerate(numbers)]))
+    load = Load(op.dump, made.inode.ino, op.nodes_max, 0, 0, tuple(zip(old, new, strict=True)))
     value = txn.get(keys.volume(made.first))
     if value is not None:
         volume = codec.decode_volume(made.first, value)._replace(settings_json=text, loading=True)
         txn.put(keys.volume(made.first), codec.encode_volume(volume))
     txn.put(keys.load(made.first), codec.encode_load(load))
     txn.put(keys.NEXT_INO, codec.encode_counter(load.first_ino + load.nodes_max))
-    txn.put(keys.NEXT_ORIGIN, codec.encode_counter(first + len(numbers)))
+    txn.put(keys.NEXT_ORIGIN, codec.encode_counter(following))
     return Result(first=made.first)
 
 

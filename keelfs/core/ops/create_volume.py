@@ -7,7 +7,8 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
+from keelfs.core.cluster import catalog
 from keelfs.core.context import Context
 from keelfs.core.entry import CreateVolume, Result
 from keelfs.core.errors import FsError
@@ -20,17 +21,18 @@ from keelfs.core.txn import WriteTxn
 _VOLUMES_MAX: Final = 2**32 - 1
 
 
-def apply(txn: WriteTxn, ctx: Context, op: CreateVolume) -> Result:
+def apply(txn: WriteTxn, ctx: Context, op: CreateVolume, inodes: int = 1) -> Result:
+    """`inodes`: so many numbers in a row are free, from that of the root on."""
     require_volume_name(op.name)
     settings = parse_settings(op.settings_json)
-    if txn.get(keys.volume_name(op.name)) is not None:
+    if txn.get(keys.volume_name(op.name)) is not None or not catalog.may_create(txn, op.name):
         raise FsError(errno.EEXIST, "a volume of that name exists; choose another name")
     if settings.trash_days and settings.capacity_inodes == 1:
         raise FsError(errno.ENOSPC, "the inode limit is too low: the root and the trash need two")
-    number = inode_creation.counter(txn, keys.NEXT_VOLUME)
+    number = numbers.next_free(txn, keys.NEXT_VOLUME)
     if number > _VOLUMES_MAX:
         raise FsError(errno.ENOSPC, "no volume numbers are left")
-    ino = Ino(inode_creation.counter(txn, keys.NEXT_INO))
+    ino = Ino(numbers.next_free(txn, keys.NEXT_INO, inodes))
     mode = 0o040000 | (op.mode & 0o7777 or 0o755)
     root = inode_creation.new_inode(ino, mode, op.uid, op.gid, number, 0, ctx.now_ns, ctx.version)
     if txn.get(keys.FORMAT) is None:

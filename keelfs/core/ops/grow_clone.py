@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.cluster import formats
 from keelfs.core.codec import KeptClone
 from keelfs.core.context import Context, load_volume
@@ -27,7 +27,7 @@ from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of
 from keelfs.core.model import FIRST_COOKIE, ClonePiece, Ino, Inode
-from keelfs.core.tree import directory, inode_creation
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NUMBERS_MAX: Final = 1 << 48
@@ -53,7 +53,7 @@ def _begun(txn: ReadTxn, op: GrowClone) -> KeptClone:
     load_volume(txn, op.volume, loading=True)
     if not 0 < op.numbers <= NUMBERS_MAX or not op.pieces:
         raise FsError(errno.EINVAL, f"a copy has 1 to {NUMBERS_MAX} inodes")
-    return KeptClone(op.volume, inode_creation.counter(txn, keys.NEXT_INO), op.numbers, 0)
+    return KeptClone(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.numbers), op.numbers, 0)
 
 
 class _Entry(NamedTuple):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.context import Context
 from keelfs.core.data import slice_leases
 from keelfs.core.entry import LEASE_INODES, LEASE_SLICES, LeaseIds, Result
@@ -26,7 +26,7 @@ def apply(txn: WriteTxn, ctx: Context, op: LeaseIds) -> Result:
     counter = _COUNTERS.get(op.kind)
     if counter is None or not 0 < op.count <= COUNT_MAX:
         raise FsError(errno.EINVAL, f"lease of {op.count} numbers of kind {op.kind}")
-    first = inode_creation.counter(txn, counter)
+    first = numbers.next_free(txn, counter, op.count)
     if op.kind == LEASE_SLICES and first + op.count > 1 << ORIGIN_SHIFT:
         raise FsError(errno.ENOSPC, "no slice numbers are left")
     if op.kind == LEASE_INODES:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.context import Context, load, load_volume
 from keelfs.core.entry import CloseSession, OpenSession, Result
 from keelfs.core.errors import FsError
@@ -20,7 +20,6 @@ from keelfs.core.model import CLOSING, Session
 from keelfs.core.session_closing import close, forget
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots
-from keelfs.core.tree import inode_creation
 from keelfs.core.txn import WriteTxn
 
 TEXT_MAX: Final = 1024
@@ -41,7 +40,7 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
         raise FsError(errno.ENOENT, f"inode {op.root} is not of volume {op.volume}")
     if not root.is_dir or not root.nlink:
         raise FsError(errno.ENOTDIR, f"inode {op.root} is not a directory")
-    number = inode_creation.counter(txn, keys.NEXT_SESSION)
+    number = numbers.next_free(txn, keys.NEXT_SESSION)
     if (view := shown.view_of(root.ino)) is not None and not view.snapshot.was_mounted:
         catalog.store(txn, view.snapshot._replace(was_mounted=True))
     session = Session(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity)

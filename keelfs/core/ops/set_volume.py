@@ -13,14 +13,14 @@ import errno
 import json
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.cluster import forks
 from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.data import encoding, sources
 from keelfs.core.entry import Arrivals, Result, SetVolume
 from keelfs.core.errors import FsError
 from keelfs.core.settings import parse_object, parse_settings
-from keelfs.core.tree import inode_creation, trash
+from keelfs.core.tree import trash
 from keelfs.core.txn import WriteTxn
 
 CHANGEABLE: Final = frozenset(
@@ -46,7 +46,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
         del changes["store_lost"]
         old.pop("store_lost", None)
     if not encoding.SETTINGS.isdisjoint(changes):
-        changes = encoding.changed(old, changes, inode_creation.counter(txn, keys.NEXT_SLICE))
+        changes = encoding.changed(old, changes, numbers.counter(txn, keys.NEXT_SLICE))
     text = json.dumps(sources.checked(old | changes), sort_keys=True, separators=(",", ":"))
     settings = parse_settings(text)
     arrivals: Arrivals = ()

@@ -13,7 +13,7 @@ import re
 from itertools import chain
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.context import Context, load_for, load_volume
 from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result, ScheduleSnapshots
@@ -26,7 +26,7 @@ from keelfs.core.snapshots import catalog, namespace, schedule
 from keelfs.core.snapshots.catalog import ANYWHERE, SLOTS, Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.space import budgets
-from keelfs.core.tree import directory, inode_creation
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 DIRECTORY_MAX: Final = 1024
@@ -52,7 +52,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
     if scope is Scope.USER:
         _require_room(txn, inode)
-    if scope is not Scope.TASK and not namespace.is_live(inode_creation.counter(txn, keys.NEXT_INO)):
+    if scope is not Scope.TASK and not namespace.is_live(numbers.counter(txn, keys.NEXT_INO)):
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)

@@ -16,10 +16,11 @@ from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE, REGULAR, SYMLINK
 from keelfs.core.invariants.volumes import volume_inodes
 from keelfs.core.model import CHUNK_BYTES, DIRECTORY_SIZE, FIRST_COOKIE, ZEROS, Inode
+from keelfs.core.numbers import counter, next_free
 from keelfs.core.repair.entries import is_removed
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.tree import directory
-from keelfs.core.tree.inode_creation import counter, new_inode
+from keelfs.core.tree.inode_creation import new_inode
 
 NAME: Final = b"lost+found"
 _FIFO: Final = 0o1
@@ -181,7 +182,7 @@ def _lost_and_found(planned: PlannedChanges, state: State, volume: int) -> Inode
     for name in (NAME, *(NAME + b".%d" % number for number in range(1, _NAMES_MAX))):
         entry = directory.find(planned, root.ino, name)
         if entry is None:
-            ino = counter(planned, keys.NEXT_INO) + AHEAD
+            ino = next_free(planned, keys.NEXT_INO, start=counter(planned, keys.NEXT_INO) + AHEAD)
             planned.put(keys.NEXT_INO, codec.encode_counter(ino + 1))
             _enter(planned, root, name, blank(planned, ino, DIRECTORY, volume, 0))
             return planned.inode(ino)

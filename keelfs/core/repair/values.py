@@ -16,9 +16,9 @@ from keelfs.core.invariants import State
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
 #: Nothing else in the state has this information: these stay as they are, for a repair with a backup.
-_IRREPLACEABLE: Final = (keys.VOLUME,)
+_IRREPLACEABLE: Final = (keys.VOLUME, keys.RAFT_GROUP)
 #: Without these, a cluster could accept writes to data that another one owns.
-_IRREPLACEABLE_KEYS: Final = (keys.FORMAT, keys.MIRROR, keys.EPOCH, keys.FENCE)
+_IRREPLACEABLE_KEYS: Final = (keys.FORMAT, keys.MIRROR, keys.EPOCH, keys.FENCE, keys.OWN_GROUP)
 
 #: The notes on values that are lost; other kinds are reconstructed.
 _LOST: Final = {

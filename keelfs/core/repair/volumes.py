@@ -12,10 +12,10 @@ from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.volumes import volume_bytes, volume_inodes
 from keelfs.core.model import ORIGIN_SHIFT, Settings, Usage, Volume
+from keelfs.core.numbers import counter
 from keelfs.core.repair.lost import blank
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 from keelfs.core.settings import parse_settings
-from keelfs.core.tree.inode_creation import counter
 
 
 def repair_roots(planned: PlannedChanges, state: State, notes: Notes) -> None:

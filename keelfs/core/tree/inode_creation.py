@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.context import Context
 from keelfs.core.entry import Cred, Result
 from keelfs.core.errors import FsError
@@ -53,12 +53,6 @@ class _Lists(NamedTuple):
 _NO_LISTS: Final = _Lists()
 
 
-def counter(txn: ReadTxn, key: bytes) -> int:
-    """The next number of a counter."""
-    value = txn.get(key)
-    return keys.FIRST_NUMBER[key] if value is None else codec.decode_counter(value)
-
-
 def prepare(
     txn: ReadTxn,
     ctx: Context,
@@ -79,7 +73,7 @@ def prepare(
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
     if is_dir and len(ctx.accounting.above(parent.ino)) > DEPTH_MAX:
         raise FsError(errno.ENAMETOOLONG, f"a volume has at most {DEPTH_MAX} levels of directories")
-    ino, lease = wanted or counter(txn, keys.NEXT_INO), None
+    ino, lease = wanted or numbers.next_free(txn, keys.NEXT_INO), None
     if wanted:
         lease = take_leased(txn, ctx.session, wanted)
     gid = cred.gid

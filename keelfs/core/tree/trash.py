@@ -22,7 +22,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState, FsError
@@ -175,7 +175,7 @@ def _prepare(
     """One of the trash's own directories. No limit applies to it, and it inherits nothing."""
     if parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
-    ino, cookie = inode_creation.counter(txn, keys.NEXT_INO), parent.next_cookie
+    ino, cookie = numbers.next_free(txn, keys.NEXT_INO), parent.next_cookie
     own = inode_creation.new_inode(ino, _DIR | mode, uid, 0, parent.volume, parent.ino, ctx.now_ns, ctx.version)
     after = directory.touched(parent, ctx, subdirs=1, next_cookie=cookie + 1)
     return inode_creation.NewInode(own._replace(flags=flags), after, name, cookie, None, ())

@@ -1,0 +1,194 @@
+"""The catalog of a cluster with several Raft groups: the groups, and the places of volumes (docs/internals/groups.md).
+
+    RAFT_GROUP   version u8 | JSON of a Group
+    PLACE        version u8 | group u8 | moves u32
+
+The first group keeps the original, and every other group logs a copy. A volume without a place is in the first group.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+import json
+import struct
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys, numbers
+from keelfs.core.context import Context
+from keelfs.core.entry import JoinCatalog, Result, SetGroup, SetPlace
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.naming import require_volume_name
+from keelfs.core.numbers import GROUPS_MAX
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+FIRST: Final = 1
+NODES_MAX: Final = 256
+_TEXT_MAX: Final = 64
+_VERSION: Final = b"\x01"
+_PLACE: Final = struct.Struct(">cBI")
+
+
+class Group(NamedTuple):
+    """`nodes`: their names; empty = all members of the first group, with their roles there. In the other groups' copies, the
+    first group's record lists these members. `founder`: the incarnation of the one node that may found the group.
+    `draining`: it gets no new volumes."""
+
+    number: int
+    nodes: tuple[str, ...] = ()
+    founder: str = ""
+    draining: bool = False
+
+
+class Place(NamedTuple):
+    """`moves`: how often the volume had moved when it came to this group."""
+
+    group: int
+    moves: int = 0
+
+
+class How(enum.IntEnum):
+    """What SetPlace does."""
+
+    COPY = 0  # store the place as the first group has it; group 0: there is none
+    CLAIM = 1  # store it, unless the name belongs to a volume that has moved as often
+    RELEASE = 2  # delete this very place, unless its volume is here
+
+
+def own_group(txn: ReadTxn) -> int:
+    """The group that this state belongs to."""
+    value = txn.get(keys.OWN_GROUP)
+    return FIRST if value is None else codec.decode_counter(value)
+
+
+def exists(txn: ReadTxn) -> bool:
+    """False in a cluster with one group, and in a new group that has not copied the catalog yet."""
+    return txn.get(keys.OWN_GROUP) is not None
+
+
+# --- groups ---
+
+
+def encode_group(one: Group) -> bytes:
+    return _VERSION + json.dumps({"nodes": one.nodes, "founder": one.founder, "draining": one.draining}).encode()
+
+
+def decode_group(key: bytes, value: bytes) -> Group:
+    """Raises CorruptState."""
+    try:
+        found = json.loads(value[1:])
+        if value[:1] != _VERSION or len(key) != 2 or not FIRST <= key[1] <= GROUPS_MAX:
+            raise ValueError("it has an unknown format")
+        return Group(key[1], tuple(map(str, found["nodes"])), str(found["founder"]), bool(found["draining"]))
+    except (ValueError, TypeError, KeyError) as error:
+        raise CorruptState(f"the record of a Raft group cannot be read: {error}") from error
+
+
+def groups(txn: ReadTxn) -> list[Group]:
+    """In the order of their numbers. Empty in a cluster with one group."""
+    return [decode_group(key, value) for key, value in txn.scan(keys.RAFT_GROUP)]
+
+
+def group(txn: ReadTxn, number: int) -> Group | None:
+    value = txn.get(key := keys.raft_group(number)) if FIRST <= number <= GROUPS_MAX else None
+    return None if value is None else decode_group(key, value)
+
+
+def set_group(txn: WriteTxn, _ctx: Context, op: SetGroup) -> Result:
+    """Add a group, or replace its record."""
+    _require_number(op.number)
+    if len(op.nodes) > NODES_MAX or any(len(text) > _TEXT_MAX for text in (*op.nodes, op.founder)):
+        raise FsError(errno.EINVAL, f"a Raft group has at most {NODES_MAX} nodes, with names of up to {_TEXT_MAX} characters")
+    txn.put(keys.raft_group(op.number), encode_group(Group(op.number, op.nodes, op.founder, op.draining)))
+    return Result()
+
+
+def join(txn: WriteTxn, _ctx: Context, op: JoinCatalog) -> Result:
+    """From now on, this state takes the numbers of this group, above the first group's counters."""
+    _require_number(op.group)
+    if exists(txn) and own_group(txn) != op.group:
+        raise FsError(errno.EEXIST, f"this is Raft group {own_group(txn)}, not {op.group}")
+    txn.put(keys.OWN_GROUP, codec.encode_counter(op.group))
+    numbers.raise_to(txn, op.counters)
+    return Result()
+
+
+def _require_number(number: int) -> None:
+    if not FIRST <= number <= GROUPS_MAX:
+        raise FsError(errno.EINVAL, f"Raft groups have the numbers {FIRST} to {GROUPS_MAX}")
+
+
+# --- places ---
+
+
+def decode_place(value: bytes) -> Place:
+    """Raises CorruptState."""
+    if len(value) != _PLACE.size or value[:1] != _VERSION or not FIRST <= value[1] <= GROUPS_MAX:
+        raise CorruptState("the place of a volume has an unknown format")
+    return Place(*_PLACE.unpack(value)[1:])
+
+
+def place(txn: ReadTxn, name: str) -> Place | None:
+    value = txn.get(keys.place(name))
+    return None if value is None else decode_place(value)
+
+
+def places(txn: ReadTxn) -> Iterator[tuple[str, Place]]:
+    """By the volume's name."""
+    return ((key[1:].decode("latin-1"), decode_place(value)) for key, value in txn.scan(keys.PLACE))
+
+
+def volume_counts(txn: ReadTxn) -> Counter[int]:
+    """By group. Only the first group's state gives its own count."""
+    counts = Counter([value[1] for _, value in txn.scan(keys.PLACE)])
+    counts[FIRST] = sum(1 for _ in txn.scan(keys.VOLUME_NAME))
+    return counts
+
+
+def moves_of(txn: ReadTxn, volume: int) -> int:
+    """How often a volume of this group has moved."""
+    return 0
+
+
+def local_place(txn: ReadTxn, name: str) -> Place | None:
+    """The place that this group's volume of that name should have. None if there is no such volume here."""
+    value = txn.get(keys.volume_name(name))
+    return None if value is None else Place(own_group(txn), moves_of(txn, codec.decode_count(value)))
+
+
+def home(txn: ReadTxn, name: str) -> int:
+    """The group to ask about a volume. If that is this one and it lacks the volume, there is none, and its place is released.
+    So a group that has given a volume away must name the target, until its catalog has the new place, and no longer: the name
+    may be used again."""
+    here, listed = local_place(txn, name), place(txn, name)
+    if here is not None and (listed is None or listed.moves <= here.moves):
+        return here.group
+    return FIRST if listed is None else listed.group
+
+
+def may_create(txn: ReadTxn, name: str) -> bool:
+    """Whether the name is free for a new volume of this group, as far as the catalog knows (invariant G2)."""
+    own = own_group(txn)
+    return place(txn, name) == (None if own == FIRST else Place(own))
+
+
+def set_place(txn: WriteTxn, _ctx: Context, op: SetPlace) -> Result:
+    """EEXIST if a claim or release is refused."""
+    require_volume_name(op.name)
+    new, key = Place(op.group, op.moves), keys.place(op.name)
+    if op.group or op.how != How.COPY:
+        _require_number(op.group)
+    if op.how != How.COPY:
+        here, listed = local_place(txn, op.name), place(txn, op.name)
+        holder = listed or here
+        if op.how == How.CLAIM and holder not in (None, new) and holder is not None and holder.moves >= new.moves:
+            raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
+        if op.how == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
+            raise FsError(errno.EEXIST, "the name is in use again")
+    if op.group and op.how != How.RELEASE:
+        txn.put(key, _PLACE.pack(_VERSION, *new))
+    elif txn.get(key) is not None:
+        txn.delete(key)
+    return Result()

@@ -1,0 +1,9 @@
+"""A server's dealings with the other Raft groups of its cluster (docs/internals/groups.md).
+
+addresses.py   where the groups listen
+referrals.py   sending a client to the group that has its volume
+calls.py       calls to another group's leader
+catalog.py     what every leader does about the catalog
+original.py    the first group's leader: answers polls, and places new volumes
+copy.py        another group's leader: polls, and logs the changes
+"""

@@ -1,0 +1,106 @@
+"""What every Raft group's leader does about the catalog: it keeps the places of its volumes true, and measures its load."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+import time
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.cluster import catalog
+from keelfs.core.cluster.catalog import FIRST, How, Place
+from keelfs.core.entry import SetPlace
+from keelfs.core.errors import FsError
+from keelfs.metaserver.activity.usage import usage_of
+from keelfs.metaserver.groups.calls import GroupCalls
+from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import admin_pb2
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+#: The first group holds a poll for so long if nothing changes.
+POLL_S: Final = 2.0
+#: Between two surveys of the load and the places. A reserved name stays reserved for at least so long.
+SURVEY_S: Final = 10.0
+
+
+class Catalog(abc.ABC):
+    """For one leadership. `load`: as of the last survey."""
+
+    def __init__(self, resources: ServerResources, writes: Writes) -> None:
+        self._resources = resources
+        self._txn = resources.store
+        self._writes = writes
+        self.calls: Final = GroupCalls(resources)
+        self.load = admin_pb2.GroupLoad()
+
+    @property
+    def handlers(self) -> Handlers:
+        return {}
+
+    @abc.abstractmethod
+    async def run(self) -> None:
+        """The leader's task. A mirror does not run it, because its source keeps the catalog."""
+
+    @abc.abstractmethod
+    async def _request(self, op: SetPlace) -> None:
+        """Have the first group carry out a claim or a release. Raises FsError, CallFailed, ReplicationError."""
+
+    async def settle(self, name: str) -> bool:
+        """Make the catalog agree with this group about a volume: claim its place, or release it if the volume is gone. Returns
+        whether that is done. Otherwise a later survey tries again."""
+        if (op := self._correction(name)) is None:
+            return True
+        try:
+            await self._request(op)
+        except FsError as error:
+            if op.how == How.CLAIM:
+                _log.error("the catalog has another volume of this name, which clients get", volume=name, why=error.detail)
+        except (CallFailed, ReplicationError) as error:
+            _log.debug("the place of a volume could not be corrected", volume=name, why=str(error))
+        else:
+            return True
+        return False
+
+    def _correction(self, name: str) -> SetPlace | None:
+        txn = self._txn
+        here, listed = catalog.local_place(txn, name), catalog.place(txn, name)
+        if here == listed or not catalog.exists(txn) or catalog.home(txn, name) != catalog.own_group(txn):
+            return None
+        if here is not None:
+            return None if listed is None and here == Place(FIRST) else SetPlace(name, *here, How.CLAIM)
+        return None if listed is None else SetPlace(name, *listed, How.RELEASE)
+
+    async def _survey(self, now: asyncio.Event) -> None:
+        """Measure the load and correct the places, after each SURVEY_S and when `now` is set."""
+        unused: set[str] = set()  # reserved names without a volume, at the survey before
+        while True:
+            began_s, cpu_s = self._resources.clock(), time.process_time()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SURVEY_S):
+                    await now.wait()
+            now.clear()
+            if (elapsed_s := self._resources.clock() - began_s) >= SURVEY_S / 2:
+                self.load.cpu = (time.process_time() - cpu_s) / elapsed_s
+            unused = await self._review_volumes(unused)
+
+    async def _review_volumes(self, were_unused: set[str]) -> set[str]:
+        txn, inodes = self._txn, 0
+        volumes = list(reads.volumes(txn))
+        async for volume in paced(volumes):
+            inodes += usage.used.inodes if (usage := usage_of(txn, volume)) is not None else 0
+            await self.settle(volume.name)
+        self.load.inodes = inodes
+        own = catalog.own_group(txn)
+        unused = {name for name, place in catalog.places(txn) if place.group == own} - {volume.name for volume in volumes}
+        for name in unused & were_unused:
+            await self.settle(name)
+        return unused

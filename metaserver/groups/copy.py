@@ -1,0 +1,124 @@
+"""The leader of a further Raft group polls the first group for the catalog, and logs the changes as ordinary operations.
+
+A poll confirms the changes before it. So it is sent only when they are applied here, and at the proxies (invariant G3).
+A new group logs JoinCatalog after its first copy. Until then it admits only nodes, and has no volumes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.core import entry as ops
+from keelfs.core import keys
+from keelfs.core.access import grant as grants
+from keelfs.core.access import grant_table
+from keelfs.core.cluster import catalog, formats
+from keelfs.core.cluster.catalog import FIRST, How, Place
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.groups.catalog import POLL_S, Catalog
+from keelfs.metaserver.groups.original import PREFIXES
+from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import admin_pb2
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+_CALL_S: Final = 2 * POLL_S
+_AGAIN_S: Final = 0.5
+_BATCH: Final = 500
+
+
+class Copy(Catalog):
+    """`is_shown` returns when the proxies have applied all that this leader has."""
+
+    def __init__(self, resources: ServerResources, writes: Writes, is_shown: Callable[[], Awaitable[None]]) -> None:
+        super().__init__(resources, writes)
+        self._is_shown = is_shown
+        self._is_renewed = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
+
+    async def run(self) -> None:
+        tasks = [asyncio.create_task(self._follow()), asyncio.create_task(self._survey(self._is_renewed))]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await self.calls.aclose()
+
+    async def _request(self, op: ops.SetPlace) -> None:
+        if op.how == How.RELEASE:  # here first: from now on, this group creates no volume of that name
+            require_success(await self._writes.call(op))
+        asked = admin_pb2.SetPlaceRequest(name=op.name, group=op.group, moves=op.moves, release=op.how == How.RELEASE)
+        try:
+            await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
+        except CallFailed as error:
+            if op.how == How.RELEASE:  # the first group may still have the place, so a survey must find it again
+                await self._writes.call(ops.SetPlace(op.name, op.group, op.moves, How.CLAIM))
+            if error.reason == "refused":
+                raise FsError(error.errno, str(error)) from error
+            raise
+
+    async def _follow(self) -> None:
+        poll, trouble = admin_pb2.ReadCatalogRequest(group=self._resources.config.group), ""
+        while True:
+            poll.load.CopyFrom(self.load)
+            try:
+                reply = await self.calls.call(FIRST, "ReadCatalog", poll, _CALL_S)
+                await self._take(reply)
+            except (CallFailed, FsError, CorruptState, ReplicationError) as error:
+                if not trouble:
+                    _log.warning("cannot copy the catalog, so changes of grants do not arrive; retrying", why=str(error))
+                trouble = str(error)
+                await asyncio.sleep(_AGAIN_S)
+            else:
+                if trouble:
+                    _log.info("the catalog is current again")
+                poll.leadership, poll.changes, trouble = reply.leadership, reply.changes, ""
+
+    async def _take(self, reply: admin_pb2.ReadCatalogReply) -> None:
+        txn = self._txn
+        self.calls.learn(reply.groups)
+        if formats.of_state(txn) < formats.GROUPS:
+            await self._log([ops.RaiseFormat(formats.GROUPS)])
+        wanted = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
+        wanted.update(zip(reply.keys, reply.values, strict=False))
+        changes = [op for key, value in wanted.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value)]
+        await self._log(changes)
+        if not catalog.exists(txn):
+            await self._log([ops.JoinCatalog(self._resources.config.group, tuple(reply.counters))])
+        if reply.whole or any(type(op) is not ops.SetPlace for op in changes):
+            await self._is_shown()
+        if reply.whole:
+            self._is_renewed.set()
+
+    async def _log(self, changes: list[ops.Op]) -> None:
+        """Try all, so that no failure holds back a revocation. Raises the first one."""
+        results: list[ops.Result | BaseException] = []
+        for at in range(0, len(changes), _BATCH):
+            results += await asyncio.gather(*map(self._writes.call, changes[at : at + _BATCH]), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+            require_success(result)
+
+
+def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
+    """The operations that give a key of the catalog this value; empty: none. Groups are never removed. Raises CorruptState."""
+    name = key[1:].decode("latin-1")
+    if key[:1] == keys.PLACE:
+        yield ops.SetPlace(name, *(catalog.decode_place(value) if value else Place(0)), How.COPY)
+    elif key[:1] == keys.RAFT_GROUP and value:
+        yield ops.SetGroup(*catalog.decode_group(key, value))
+    elif key[:1] == keys.GRANTS:
+        old, new = grant_table.of_name(txn, name), grant_table.decode(key, value) if value else grant_table.by_default(name)
+        # Additions come first: a session that has a grant before and after the change must not be fenced in between.
+        yield from (ops.AddGrant(grants.encode(one)) for one in new if one not in old)
+        kept = {one.subject for one in new}
+        yield from (ops.RevokeGrant(name, *one.subject) for one in old if one.subject not in kept)

@@ -1,0 +1,204 @@
+"""The first group's leader keeps the catalog: it answers the other groups' polls, and places new volumes.
+
+It numbers the changes of its leadership, and remembers the keys of the last ones. A poll names the last change that its group
+has logged, which confirms it. A group that is too far behind, or has polled another leader before, gets the whole catalog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import secrets
+from collections import deque
+from collections.abc import Callable, Collection
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from keelfs.core import entry as ops
+from keelfs.core import keys, volumes
+from keelfs.core.access import grant as grants
+from keelfs.core.cluster import catalog
+from keelfs.core.cluster.catalog import FIRST, Group
+from keelfs.core.errors import FsError
+from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.groups import addresses
+from keelfs.metaserver.groups.catalog import POLL_S, Catalog
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import admin_pb2
+
+#: For so long a change waits for the groups to confirm it. That covers an election.
+CONFIRM_S: Final = 8.0
+#: A group that has not polled for so long gets no new volumes.
+SILENT_S: Final = 3 * POLL_S
+#: What one group can hold (docs/operations/sizing.md).
+INODES_MAX: Final = 500_000_000
+#: Loads that differ by less than this part of the maximum count as equal, and the number of volumes decides.
+_LOAD_STEP: Final = 0.25
+_CHANGES_KEPT: Final = 4096
+#: Their keys are the catalog.
+PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS)
+
+
+class _Poll(NamedTuple):
+    at_s: float
+    confirmed: int  # the number of a change; -1: the group has nothing from this leadership
+    load: admin_pb2.GroupLoad
+
+
+class Original(Catalog):
+    def __init__(self, resources: ServerResources, writes: Writes) -> None:
+        super().__init__(resources, writes)
+        self._leadership = secrets.randbits(63) + 1
+        self._changes = 0
+        self._changed: deque[bytes] = deque(maxlen=_CHANGES_KEPT)  # keys, the newest first
+        self._polls: dict[int, _Poll] = {}  # the last one of each group
+        self._news = asyncio.Event()  # of a change or a poll; never stays set
+
+    async def run(self) -> None:
+        try:
+            while not catalog.exists(self._txn):
+                await self._news.wait()
+            await self._survey(asyncio.Event())
+        finally:
+            await self.calls.aclose()
+
+    async def _request(self, op: ops.SetPlace) -> None:
+        require_success(await self._writes.call(op))
+
+    # --- changes ---
+
+    @property
+    def handlers(self) -> Handlers:
+        return dict.fromkeys((ops.AddGrant, ops.RevokeGrant, ops.SetGroup, ops.SetPlace), self._on_changed)
+
+    def _on_changed(self, item: ops.Item, _: ops.Result) -> None:
+        match item.op:
+            case ops.AddGrant(grant_json=text):
+                self._changed.appendleft(keys.grants(grants.decode(text).name))
+            case ops.RevokeGrant(name=name):
+                self._changed.appendleft(keys.grants(name))
+            case ops.SetGroup(number=number):
+                self._changed.appendleft(keys.raft_group(number))
+            case ops.SetPlace(name=name):
+                self._changed.appendleft(keys.place(name))
+        self._changes += 1
+        self._tell()
+
+    def _tell(self) -> None:
+        self._news.set()
+        self._news.clear()
+
+    async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                while not is_done():
+                    await self._news.wait()
+
+    async def unconfirmed(self, groups: Collection[int] = ()) -> list[int]:
+        """Wait until these groups, or all, have logged the changes so far. Returns those that have not within CONFIRM_S."""
+        changes, others = self._changes, [one for one in groups or self._numbers() if one != FIRST]
+
+        def missing() -> list[int]:
+            return [one for one in others if one not in self._polls or self._polls[one].confirmed < changes]
+
+        await self._until(lambda: not missing(), CONFIRM_S)
+        return missing()
+
+    def _numbers(self) -> list[int]:
+        return [one.number for one in catalog.groups(self._txn)]
+
+    # --- polls ---
+
+    async def answer(self, poll: admin_pb2.ReadCatalogRequest) -> admin_pb2.ReadCatalogReply:
+        """Wait up to POLL_S for changes that the group lacks, and return them. ENOENT for a group that is not listed."""
+        if poll.group == FIRST or catalog.group(self._txn, poll.group) is None:
+            raise FsError(errno.ENOENT, f"the catalog has no Raft group {poll.group}; add it with `keelfs cluster group add`")
+        seen = poll.changes if poll.leadership == self._leadership and poll.changes <= self._changes else -1
+        self._polls[poll.group] = _Poll(self._resources.clock(), seen, poll.load)
+        self._tell()
+        await self._until(lambda: self._changes > seen, POLL_S)
+        txn, is_whole = self._txn, seen < self._changes - len(self._changed)
+        if is_whole:
+            found = dict(chain.from_iterable(map(txn.scan, PREFIXES)))
+        else:
+            found = {key: txn.get(key) or b"" for key in islice(self._changed, self._changes - seen)}
+        first = (catalog.group(txn, FIRST) or Group(FIRST))._replace(nodes=tuple([m.name for m in self._resources.members()]))
+        found[keys.raft_group(FIRST)] = catalog.encode_group(first)  # so that all groups accept calls from all nodes
+        return admin_pb2.ReadCatalogReply(
+            leadership=self._leadership,
+            changes=self._changes,
+            whole=is_whole,
+            keys=found,
+            values=found.values(),
+            counters=volumes.counters(txn),
+            groups=listed(self._resources),
+        )
+
+    def describe(self, told: admin_pb2.RaftGroup) -> None:
+        """Add what only the leader knows."""
+        if told.number == FIRST:
+            told.load.CopyFrom(self.load)
+            told.answers = True
+        elif (poll := self._polls.get(told.number)) is not None:
+            told.load.CopyFrom(poll.load)
+            told.answers = poll.confirmed >= 0 and self._resources.clock() - poll.at_s < SILENT_S
+
+    # --- new volumes ---
+
+    async def reserve(self, name: str, wanted: int) -> int:
+        """The group that is to create a volume: `wanted`, or with 0 the least loaded one. It knows that when this returns. A
+        name that has a group already keeps it. Raises FsError, ReplicationError."""
+        txn = self._txn
+        if catalog.home(txn, name) == FIRST and catalog.local_place(txn, name) is None:
+            await self.settle(name)  # a destroyed volume may have left its place
+            if (chosen := await self._choose(wanted)) != FIRST:
+                await self._request(ops.SetPlace(name, chosen, 0, catalog.How.CLAIM))
+        home = catalog.home(txn, name)
+        if wanted not in (0, home):
+            raise FsError(errno.EEXIST, f"the name {name!r} is in use in Raft group {home}; choose another name")
+        if await self.unconfirmed([home]):
+            raise FsError(errno.EBUSY, f"Raft group {home} does not answer; check it with `keelfs status`")
+        return home
+
+    async def _choose(self, wanted: int) -> int:
+        record = catalog.group(self._txn, wanted)
+        if wanted and (record is None or record.draining):
+            why = "does not exist" if record is None else "is drained"
+            raise FsError(errno.EINVAL, f"Raft group {wanted} {why}; `keelfs cluster group list` shows the groups")
+        await self._until(lambda: bool(self._candidates(wanted)), CONFIRM_S)
+        if not (candidates := self._candidates(wanted)):
+            which = f"Raft group {wanted} does not answer" if wanted else "all Raft groups are drained or do not answer"
+            raise FsError(errno.EBUSY, f"{which}; check with `keelfs cluster group list`")
+        return min(candidates, key=burden).number
+
+    def _candidates(self, wanted: int) -> list[admin_pb2.RaftGroup]:
+        found = described(self._resources, self)
+        return [one for one in found if one.answers and not one.draining and wanted in (0, one.number)]
+
+
+def burden(group: admin_pb2.RaftGroup) -> tuple[int, int]:
+    """The least loaded group has the lowest."""
+    return int(max(group.load.cpu, group.load.inodes / INODES_MAX) / _LOAD_STEP), group.volumes
+
+
+def listed(resources: ServerResources) -> list[admin_pb2.RaftGroup]:
+    """The groups and their addresses, at a node of the first group."""
+    found = []
+    for one in catalog.groups(resources.store):
+        at = addresses.of_group(resources, one.number)
+        found.append(admin_pb2.RaftGroup(**one._asdict(), client=at.client, admin=at.admin))
+    return found
+
+
+def described(resources: ServerResources, original: Original | None) -> list[admin_pb2.RaftGroup]:
+    """The same with their numbers of volumes, and at the leader with their loads."""
+    found = listed(resources)
+    counts = catalog.volume_counts(resources.store) if found else {}
+    for one in found:
+        one.volumes = counts.get(one.number, 0)
+        if original is not None:
+            original.describe(one)
+    return found

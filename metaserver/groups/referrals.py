@@ -1,0 +1,73 @@
+"""Sends mounts and commands to the Raft group that has their volume. Any node does that from its own state, without a leader.
+
+Only a caller with a grant for the volume gets a referral, because others must not learn which volumes exist.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Iterable
+
+from keelfs.core.access.grant import ALL_VOLUMES, Grant, Role
+from keelfs.core.cluster import catalog
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.naming import require_volume_name
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.groups import addresses
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.endings import Ending
+from keelfs.protocol import wire
+from keelfs.protos.meta_pb2 import End
+from keelfs.protos.referral import ADDRESSES_KEY, GROUP_KEY, REASON
+
+
+def has_groups(resources: ServerResources) -> bool:
+    return resources.config.group != catalog.FIRST or catalog.exists(resources.store)
+
+
+def other_home(resources: ServerResources, volume: str) -> int:
+    """The group to ask about a volume; 0 if that is this one."""
+    with contextlib.suppress(FsError, CorruptState):  # the request itself meets these, and reports them
+        if has_groups(resources):
+            require_volume_name(volume)
+            home = catalog.home(resources.store, volume)
+            return 0 if home == resources.config.group else home
+    return 0
+
+
+def may_know(grants: Iterable[Grant], volume: str) -> bool:
+    return any(one.role is not Role.MOUNT or one.volume in (volume, ALL_VOLUMES) for one in grants)
+
+
+def for_call(resources: ServerResources, group: int) -> AdminError:
+    """The refusal of an administrative call that another group has to answer."""
+    there = addresses.of_group(resources, group)
+    told = ",".join(there.admin)
+    trailers = (GROUP_KEY, str(there.group)), (ADDRESSES_KEY, told)
+    return AdminError(errno.EAGAIN, REASON, f"ask Raft group {there.group}, at {told}", trailers)
+
+
+def for_stream(resources: ServerResources, group: int) -> Ending:
+    """The ending for a mount whose volume is in another group. Clients of 0.2 follow `leader`."""
+    there = addresses.of_group(resources, group)
+    detail = f"the volume is not here; ask Raft group {there.group}"
+    return Ending(End.UNAVAILABLE, REASON, detail, leader=there.client[0], referral=there.client)
+
+
+def for_attach(resources: ServerResources, raw: bytes, caller: Caller) -> Ending | None:
+    """The referral for a stream's first frame, if there is one."""
+    if not has_groups(resources):
+        return None
+    with contextlib.suppress(wire.FrameError, Denied):  # the attach reports these
+        attach, policy = wire.decode_frame(raw).attach, resources.policy
+        if home := other_home(resources, attach.volume):
+            if attach.token and not caller.insecure:
+                from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
+
+                caller = policy.verified(tokens.verify, attach.token, caller.address)
+            if may_know(policy.grants(caller), attach.volume) and (not caller.limit or may_know([caller.limit], attach.volume)):
+                return for_stream(resources, home)
+    return None
