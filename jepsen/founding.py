@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.programs import Program, ProgramError, start_all
-from keelfs.admin.node import joining
+from keelfs.admin.node import groups, joining
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found
 from keelfs.admin_client import AdminClient
@@ -38,6 +38,13 @@ def found_cluster(
     ClientError."""
     found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
     start_and_join(plan, programs, connect, learners)
+
+
+def add_groups(client: AdminClient, count: int) -> None:
+    """Give a running cluster so many Raft groups, complete on return. The plan must have room for their ports
+    (`local_plan.make_cluster`). A killed node leaves their servers running (`local_plan.group_servers`). Raises ClientError."""
+    groups.add_up_to(client, count)
+    groups.await_nodes(client, PATIENCE_S, lambda text: None)
 
 
 def start_and_join(

@@ -2493,10 +2493,13 @@ class MembersReply(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
     term: _builtins.int
     name: _builtins.str
+    group: _builtins.int
+    """the Raft group that answers"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberStatus]: ...
     def __init__(
@@ -2507,10 +2510,11 @@ class MembersReply(_message.Message):
         term: _builtins.int = ...,
         name: _builtins.str = ...,
         members: _abc.Iterable[Global___MemberStatus] | None = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "leader", b"leader", "members", b"members", "name", b"name", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "group", b"group", "leader", b"leader", "members", b"members", "name", b"name", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,10 @@
         cluster.nodes[leader].start()
         cluster.same_state()                   # all work, and have the same state
 
+    with Cluster(home, 3, groups=3) as cluster:  # a process for each Raft group on each node; `kill` hits only the first's
+        cluster.start()
+        cluster.group_pid("n2", 3)               # the others are found by their locks
+
 Everything lies below `home`: the data of a node in home/NAME, what it says in home/NAME.log, file data in home/objects. Leaving
 the context unmounts and stops all of it. tests/conftest.py has fixtures for `home`, and for a `cluster` that a module shares.
 
@@ -32,11 +36,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from jepsen.founding import found_cluster, make_certificates
+from jepsen.founding import add_groups, found_cluster, make_certificates
 from jepsen.programs import Program, start_all
-from keelfs.admin.node import cluster_view, local_plan, state_comparison
+from keelfs.admin.node import cluster_view, group_directory, local_plan, processes, state_comparison
 from keelfs.admin.node.cluster_view import ClusterView, Level
-from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
@@ -110,17 +114,20 @@ class Cluster:
         env: Mapping[str, str] | None = None,
         plan: LocalPlan | None = None,
         learners: int = 0,
+        groups: int = 1,
     ) -> None:
         """`options`: of each server. `store`: of the volume; a directory in `home` without one. `env`: variables that mounts
         need, such as the store's credentials. `plan`: where the nodes are, if not all on this machine's loopback. `learners`:
-        so many of the last nodes do not vote."""
+        so many of the last nodes do not vote. `groups`: Raft groups; the ports of one more are free."""
         home.chmod(0o755)  # other users walk through it in the permission tests
         self.home = home
         self.learners = learners
+        self.groups = groups
+        room = groups + (groups > 1)
         self.store = store or f"file://{home}/objects"
         self.founded = count > 1 or plan is not None
         self.plan = plan or (
-            (local_plan.load(home) or local_plan.make_cluster(home, count)) if self.founded else _one_server(home)
+            (local_plan.load(home) or local_plan.make_cluster(home, count, room)) if self.founded else _one_server(home, room)
         )
         self.env = {**os.environ, **(self.plan.client_env if self.founded else {}), **(env or {})}
         # Sessions end soon; but among several nodes, one that was killed may take a while on a busy machine.
@@ -164,6 +171,9 @@ class Cluster:
             self.found()
         else:
             self.server.start()
+        if self.groups > 1:
+            with self.admin() as client:
+                add_groups(client, self.groups)
         self.keelfs("format", self.url, "--store", self.store, "--trash-days", 0, *format_options)
 
     def start_mounted(self, *mount_options: object) -> Path:
@@ -175,7 +185,7 @@ class Cluster:
         """One server that follows this cluster, with its data in home/NAME. `server.start()` runs it."""
         home = self.home / name
         home.mkdir()
-        made = Cluster(home)
+        made = Cluster(home, groups=self.groups)
         words = ["--data", made.data(), "--name", "n1", "--listen", made.address]
         keelfs("mirror", "create", "--source", self.address, *words, *options)
         return made
@@ -199,6 +209,11 @@ class Cluster:
                 node.tell(number)
         for node in self.nodes.values():
             node.stop()
+        processes.end(pid for node in self.plan.nodes for pid in local_plan.group_servers(self.plan.data(node)).values())
+
+    def group_pid(self, name: str, group: int) -> int | None:
+        """The process of a Raft group on a node, if it runs."""
+        return local_plan.holder(group_directory.lock(group_directory.path(self.data(name), group)))
 
     def freeze(self, name: str) -> None:
         self.nodes[name].tell(signal.SIGSTOP)
@@ -337,7 +352,7 @@ class Cluster:
         assert found.equal, found
 
 
-def _one_server(home: Path) -> LocalPlan:
+def _one_server(home: Path, groups: int) -> LocalPlan:
     """As users start it, without a node's settings."""
-    port = free_port_pair()
+    [port] = free_ports(1, 3 * groups)
     return LocalPlan(home, (LocalNode("n1", f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}", ""),))

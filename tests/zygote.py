@@ -273,10 +273,11 @@ def become(request: dict[str, Any], *fds: int) -> None:
 def fork_background_commands(umask: int) -> None:
     """What `-d` and `keelfs up` start comes from the zygote too."""
 
-    def start(command: list[str], *, stdout: IO[bytes], pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
+    def start(command: list[str], *, stdout: IO[bytes] | None, pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
         arguments, requests = command[command.index("keelfs") + 1 :], int(os.environ[SOCKET])
         with open(os.devnull, "rb") as nothing:
-            streams, more = [nothing.fileno(), stdout.fileno(), stdout.fileno()], [requests, *pass_fds]
+            output = [1, 2] if stdout is None else [stdout.fileno()] * 2
+            streams, more = [nothing.fileno(), *output], [requests, *pass_fds]
             return Child(arguments, send(requests, OWN_NAMESPACES, streams, more, arguments=arguments, env=env, umask=umask))
 
     vars(sys.modules["keelfs.base.background"])["subprocess"] = SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL)

@@ -69,8 +69,9 @@ def quiet_library(name: str, *, keep_errors: bool = False) -> None:
     logging.getLogger(name).setLevel(logging.ERROR if keep_errors else logging.CRITICAL)
 
 
-def configure_logs(level: str, form: str, path: Path | None) -> None:
-    """Log to stderr, or append to `path`. `form` is 'console' or 'json'. ClientError: a bad argument."""
+def configure_logs(level: str, form: str, path: Path | None, **fields: object) -> None:
+    """Log to stderr, or append to `path`. `form` is 'console' or 'json'. Every record gets the `fields`.
+    ClientError: a bad argument."""
     with _hidden("rich"):  # structlog would import it for tracebacks that we do not use, in a tenth of a mount's start
         import structlog
 
@@ -89,6 +90,8 @@ def configure_logs(level: str, form: str, path: Path | None) -> None:
         colors=stream.isatty(), pad_event_to=30, exception_formatter=structlog.dev.plain_traceback
     )
     shared: list[Processor] = [structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso", utc=True)]
+    if fields:
+        shared.append(lambda logger, method, event: {**fields, **event})
     last = [structlog.processors.JSONRenderer()] if form == "json" else [_printable, people]
     structlog.configure(
         processors=[*shared, structlog.processors.format_exc_info, *last],

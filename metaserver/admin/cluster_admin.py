@@ -68,6 +68,7 @@ class ClusterAdmin(AdminPortService):
         name = self._resources.config.name or members[0].name  # a single node may have none
         progress[name] = PeerProgress(reachable=True, match_index=log.index_last)
         reply = admin_pb2.MembersReply(cluster_id=self._resources.cluster_id(), term=log.term, name=name)
+        reply.group = self._resources.config.group
         if leader is not None:
             reply.leader = leader.name
         for member in members:

@@ -21,14 +21,15 @@ def free_port_pair() -> int:
     return free_ports(1, 2)[0]
 
 
-def free_ports(count: int, run: int) -> list[int]:
-    """Ports on loopback, each the first of `run` neighbours that are free now, and that no recent call has returned."""
+def free_ports(count: int, run: int, apart: int = 0) -> list[int]:
+    """Ports on loopback, each the first of `run` neighbours that are free now, and that no recent call has returned. They are
+    at least `apart` from each other."""
     draw = random.SystemRandom()
     found: list[int] = []
     with contextlib.ExitStack() as held:
         for _ in range(1000):
             port = draw.randrange(PORTS.start, PORTS.stop - run)
-            if any(number in _given for number in range(port, port + run)):
+            if any(number in _given for number in range(port, port + run)) or any(abs(port - one) < apart for one in found):
                 continue
             with contextlib.ExitStack() as these, contextlib.suppress(OSError):
                 for number in range(port, port + run):

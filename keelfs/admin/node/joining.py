@@ -36,13 +36,14 @@ def add(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
 
     When the cluster refuses, the directory is as it was; when its answer is lost, it stays prepared for another attempt.
     """
-    _add_member(leader, directory, made)
+    add_member(leader, directory, made)
     if made.tls is not None and (standing := leader.mirror_status()).mirrors:
         with closing(leader.elsewhere(standing.source.split(","))) as source:
             node_grant.add(source, made.name)
 
 
-def _add_member(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
+def add_member(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
+    """The same, but the node of a mirror gets no grant at the source."""
     from keelfs.admin.node import node_directory  # imports the whole server, which `promote` does not need
 
     cluster = leader.members()
@@ -105,7 +106,7 @@ def promote(
                 # A node reports no progress while it installs, so only the leader gives up on it.
                 if member.image != image or 0 < member.image.size_bytes == member.image.done_bytes:
                     until = clock() + timeout_s
-                image, least_lag, waits = member.image, math.inf, _image_text(name, member.image)
+                image, least_lag, waits = member.image, math.inf, image_text(name, member.image)
             elif 0 < member.lag < least_lag:
                 until, least_lag = clock() + timeout_s, member.lag
         if clock() >= until:
@@ -120,7 +121,7 @@ def promote(
         sleep(_POLL_S)
 
 
-def _image_text(name: str, image: admin_pb2.ImageProgress) -> str:
+def image_text(name: str, image: admin_pb2.ImageProgress) -> str:
     if not image.size_bytes:
         return f"the leader makes a state image for node {name}: {image.done_bytes >> 20} MiB"
     if image.done_bytes < image.size_bytes:

@@ -27,8 +27,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.node import node_settings
-from keelfs.admin.node.free_ports import free_port_pair, free_ports
+from keelfs.admin.node import group_directory, node_settings
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
@@ -37,6 +37,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
+from keelfs.core.numbers import GROUPS_MAX
+from keelfs.metaserver.groups.addresses import PORTS
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk
 from keelfs.tls.certificates import CA_NAME, CertificateError, make_missing
@@ -51,7 +53,6 @@ SIZES: Final = (1, 3, 5)
 CLIENT: Final = "admin"
 ENDING_S: Final = 2.0  # how long a process takes to end after its file system was unmounted
 _HOSTS: Final = ("127.0.0.1", "localhost")
-_PORTS: Final = 3  # clients, administration, other nodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +113,9 @@ class LocalPlan:
         return node_settings.complete(name=node.name, listen=node.listen, admin=node.admin, peer=node.peer, tls=tls)
 
 
-def plan(directory: Path, count: int | None = None) -> LocalPlan:
-    """The directory's plan; if it has none, a new one for `count` nodes, or for a single server. Raises ClientError."""
+def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPlan:
+    """The directory's plan; if it has none, a new one for `count` nodes, or for a single server, with free ports for `groups`
+    Raft groups. Raises ClientError."""
     if count not in (None, *SIZES):
         raise ClientError("run 1, 3 or 5 nodes; an even number would not survive more failures", exit_code=ExitCode.USAGE)
     found = load(directory)
@@ -128,8 +130,8 @@ def plan(directory: Path, count: int | None = None) -> LocalPlan:
         advice = f"start it with: {command('server', '--data', directory)}"
         raise ClientError(f"{directory} is the data directory of a server; {advice}", exit_code=ExitCode.USAGE)
     if count is not None and count > 1:
-        return make_cluster(directory, count)
-    address = f"127.0.0.1:{free_port_pair()}"
+        return make_cluster(directory, count, groups)
+    address = f"127.0.0.1:{free_ports(1, PORTS * groups)[0]}"
     _write(directory, ADDRESS, f"{address}\n")
     return _single(directory, address)
 
@@ -170,11 +172,11 @@ def _single(directory: Path, address: str) -> LocalPlan:
     return LocalPlan(directory, (LocalNode("server", address, admin_address(parse_address(address)), ""),), single=True)
 
 
-def make_cluster(directory: Path, count: int) -> LocalPlan:
-    """A new plan for a cluster, even of one node. Raises ClientError."""
+def make_cluster(directory: Path, count: int, groups: int = 1) -> LocalPlan:
+    """A new plan for a cluster, even of one node. Its nodes leave room for any later Raft groups. Raises ClientError."""
     nodes = [
-        LocalNode(f"n{number}", *(f"127.0.0.1:{port + offset}" for offset in range(_PORTS)))
-        for number, port in enumerate(free_ports(count, _PORTS), 1)
+        LocalNode(f"n{number}", *(f"127.0.0.1:{port + offset}" for offset in range(PORTS)))
+        for number, port in enumerate(free_ports(count, PORTS * groups, apart=PORTS * GROUPS_MAX), 1)
     ]
     made = LocalPlan(directory, tuple(nodes))
     _write(directory, FILE_NAME, json.dumps({"format": FORMAT, "nodes": [asdict(node) for node in nodes]}, indent=1) + "\n")
@@ -245,6 +247,12 @@ def running(made: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> dict[s
     """The processes of the running nodes, by name."""
     found = {node.name: holder(made.data(node) / "state" / "keelfs.lock") for node in nodes or made.nodes}
     return {name: pid for name, pid in found.items() if pid is not None}
+
+
+def group_servers(data: Path) -> dict[Path, int]:
+    """The processes of a node's further Raft groups, by their data directories."""
+    places = [group_directory.path(data, group) for group in group_directory.further(data)]
+    return {place: pid for place in places if (pid := holder(group_directory.lock(place))) is not None}
 
 
 def _write(directory: Path, name: str, text: str) -> None:

@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.node import node_settings
+from keelfs.admin.node import group_directory, node_settings
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
@@ -98,13 +98,16 @@ def config_of(directory: Path, made: NodeSettings) -> ServerConfig:
 
 
 def found(directory: Path, made: NodeSettings) -> Membership:
-    """Make the directory the first node of a new cluster. The directory of a single server keeps its volumes. Raises
-    ClientError."""
+    """Make the directory the first node of a new cluster. The directory of a single server keeps its volumes and its Raft
+    groups. Raises ClientError."""
     check_settings(directory, made)
     _require_no_node(directory)
     with explained(directory), _with_settings(directory, made):
         if state_index(directory):
             asyncio.run(_bring_up_to_date(directory))
+        for group, place in group_directory.chosen(directory, None).items():
+            if place != directory and not is_node(place):
+                found(place, group_directory.settings(made, group))
         return _found(directory, made, state_index(directory))
 
 
@@ -166,6 +169,13 @@ def cluster_id(directory: Path) -> str:
     with explained(directory):
         identity = identities.load_identity(RealDisk(), os.fspath(directory))
         return identity.cluster_id if identity is not None else ""
+
+
+def node_id(directory: Path) -> str:
+    """The incarnation of the directory's node, or "". Raises ClientError."""
+    with explained(directory):
+        identity = identities.load_identity(RealDisk(), os.fspath(directory))
+        return identity.node_id if identity is not None else ""
 
 
 def mirrored(directory: Path) -> mirror.Mirror | None:

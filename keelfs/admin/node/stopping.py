@@ -44,7 +44,9 @@ def stop(directory: Path) -> list[str]:
         ended.append("keelfs up and what it has started")
     servers = {place: pid for place, lock in locks.items() if (pid := local_plan.holder(lock)) is not None}
     end(servers.values())
-    ended += [f"the server in {place}" for place in servers]
+    left = {place: pid for data in places for place, pid in local_plan.group_servers(data).items()}  # by a killed server
+    end(left.values())
+    ended += [f"the server in {place}" for place in servers | left]
     for mountpoint, pid in mounts.items():
         if pid is not None:
             require_clean_end(pid, mountpoint)

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, Self
 
-from keelfs.admin.node import joining, local_plan
+from keelfs.admin.node import group_directory, groups, joining, local_plan
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found, is_node
 from keelfs.admin.node.processes import end, interrupt, stop_child
@@ -36,6 +36,8 @@ from keelfs.base.pidfd import pidfd_open
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
+from keelfs.core.numbers import GROUPS_MAX
+from keelfs.metaserver.groups.addresses import PORTS
 from keelfs.objects.volume_settings import VolumeSettings
 
 LEADER_S: Final = 30.0
@@ -58,8 +60,10 @@ class Supervisor:
         restart: bool = False,
         metrics: Address | None = None,
         dashboard: bool = False,
+        raft_groups: int = 1,
     ) -> None:
-        """`metrics`: where the first node serves them. The others use the next ports."""
+        """`metrics`: where the first node serves them. The others use the next ports. `raft_groups`: at least so many."""
+        self._raft_groups = raft_groups
         self._metrics = metrics
         self._server_options = ["--dashboard"] if dashboard else []
         self.plan = plan
@@ -82,8 +86,17 @@ class Supervisor:
         """
         self.start_servers()
         with self.admin() as client:
+            if self._has_groups():
+                groups.add_up_to(client, self._raft_groups)
+                try:
+                    groups.await_nodes(client, JOIN_S, self._tell)
+                except ClientError as error:  # the volumes of the other groups work
+                    self._tell(f"warning: {error}")
             self._require_volume(client, store, settings)
         self.start_mount()
+
+    def _has_groups(self) -> bool:
+        return self._raft_groups > 1 or any(group_directory.further(self.plan.data(node)) for node in self.plan.nodes)
 
     def admin(self) -> contextlib.AbstractContextManager[AdminClient]:
         """A client of the servers' admin ports."""
@@ -122,8 +135,11 @@ class Supervisor:
 
     def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
         """Raises ClientError if the volume exists with another store than requested."""
-        volume = next((one for one in client.volumes() if one.name == VOLUME), None)
-        if volume is None:
+        try:
+            volume = client.volume(VOLUME)
+        except ClientError as error:
+            if error.exit_code != ExitCode.NO_VOLUME:
+                raise
             objects = self.plan.directory / "objects"
             if not store:
                 make_directory(objects)
@@ -155,7 +171,10 @@ class Supervisor:
         plan = self.plan
         arguments = ["server", *self._place_of(node), *self._server_options]
         if self._metrics is not None:
-            arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + plan.nodes.index(node)))]
+            offset = plan.nodes.index(node)
+            if offset >= PORTS and self._has_groups():  # the other groups of the first nodes have the next ports
+                offset += PORTS * (GROUPS_MAX - 1)
+            arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + offset))]
         try:
             child = spawn(arguments, plan.log(node))
         except ClientError as error:
@@ -295,6 +314,7 @@ class Supervisor:
             stop_child(child)
         if self._owns:
             end(local_plan.running(self.plan).values())  # nodes that were started by hand
+            end(pid for node in self.plan.nodes for pid in local_plan.group_servers(self.plan.data(node)).values())
 
     def __enter__(self) -> Self:
         signal.signal(signal.SIGTERM, interrupt)

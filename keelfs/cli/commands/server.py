@@ -25,9 +25,11 @@ from keelfs.config.target import admin_address
 from keelfs.metaserver.config import ServerError, is_loopback, split_address
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from keelfs.metaserver.config import ServerConfig
     from keelfs.metaserver.port.ports import Ready as Addresses
-    from keelfs.metaserver.server import Metrics
+    from keelfs.metaserver.server import Metrics, Server
 
 
 _KEELFS: Final = (sys.executable, "-P", "-m", "keelfs")
@@ -141,7 +143,7 @@ def server(
         pid = start_in_background(sys.argv[1:], data / "server.log")
         say(f"the server is ready (process {pid}, log {data / 'server.log'})")
         return
-    logs.configure()
+    logs.configure(**({"group": group} if group > 1 else {}))
     ready = Ready(ready_fd)
     try:
         files = {"tls_ca": security.tls_ca, "tls_cert": security.tls_cert, "tls_key": security.tls_key}
@@ -152,7 +154,7 @@ def server(
             statistics=defaults.statistics,
             dashboard_command=(*_KEELFS, "cluster", "dashboard") if dashboard else (),
         )
-        code = _serve(_with_own_certificates(config), ready, parse_duration(jobs.backup_check), _metrics(metrics))
+        code = _serve(_with_own_certificates(config), ready, parse_duration(jobs.backup_check), metrics)
     except ServerError as error:
         ready.fail(str(error))
         raise ClientError(str(error), exit_code=error.exit_code) from error
@@ -194,13 +196,20 @@ def _metrics(address: str) -> Metrics:
     return lambda node: endpoint.serving(address, catalog.SERVER, node, lambda: can_vote(node.resources.replicator.status()))
 
 
-def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: Metrics) -> int:
+def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: str) -> int:
     """Run the server until it ends, and return its exit code. Raises ServerError."""
     from keelfs.admin.backup.backup_rounds import Rounds
     from keelfs.admin.node.bucket_keys import BucketKeys
+    from keelfs.admin.node.group_servers import GroupServers
     from keelfs.metaserver.server import serve
 
     rounds: list[Rounds] = []
+    groups, measured = GroupServers(config, sys.argv[1:], metrics), _metrics(metrics)
+
+    @contextlib.asynccontextmanager
+    async def beside(node: Server) -> AsyncIterator[None]:
+        async with measured(node), groups.beside(node) if config.group == 1 else contextlib.nullcontext():
+            yield
 
     def serving(addresses: Addresses) -> None:
         _tell_clients(config, addresses)
@@ -211,10 +220,11 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: M
             rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
 
     try:
-        return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, metrics)
+        return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, beside)
     finally:
         for one in rounds:
             one.stop()
+        groups.close()
 
 
 def configured(data: Path, given: dict[str, str], insecure: bool | None) -> ServerConfig:

@@ -52,6 +52,10 @@ ResumeOption = Annotated[
     Path | None,
     typer.Option("--resume", metavar="DIR", help="Save the progress here. The same command then continues from it."),
 ]
+GroupsOption = Annotated[
+    int, typer.Option(min=1, max=64, help="Number of Raft groups. Each is a process on every node, and needs three ports.")
+]
+GroupOption = Annotated[int | None, typer.Option(min=1, help="Only this Raft group.", show_default="all")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 
@@ -64,6 +68,6 @@ class LogOptions:
     log_level: Annotated[str, typer.Option(help="Log level: debug, info, warning or error.", show_default="info")] = ""
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = ""
 
-    def configure(self) -> None:
-        """Raises ClientError."""
-        configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, None)
+    def configure(self, **fields: object) -> None:
+        """`fields` are added to every record. Raises ClientError."""
+        configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, None, **fields)

@@ -13,7 +13,7 @@ from keelfs.admin.node import local_plan
 from keelfs.base.background import Ready, start_in_background
 from keelfs.base.console import command, say, show
 from keelfs.base.errors import ClientError
-from keelfs.cli.commands.shared_options import DashboardOption, DataAccessOption, DurabilityOption, MetricsOption
+from keelfs.cli.commands.shared_options import DashboardOption, DataAccessOption, DurabilityOption, GroupsOption, MetricsOption
 from keelfs.client.volume_url import parse_address
 
 
@@ -28,6 +28,7 @@ def up(
     nodes: Annotated[
         int | None, typer.Option(help="Number of servers: 1, or a cluster of 3 or 5.", show_default="as before, or 1")
     ] = None,
+    groups: GroupsOption = 1,
     restart: Annotated[bool, typer.Option("--restart", help="Restart servers that exit.")] = False,
     store: Annotated[
         str,
@@ -53,8 +54,10 @@ def up(
     try:
         first = parse_address(metrics) if metrics else None
         with local_plan.locked(directory):
-            plan = local_plan.plan(directory, nodes)
-            with Supervisor(plan, mountpoint, say, restart=restart, metrics=first, dashboard=dashboard) as running:
+            plan = local_plan.plan(directory, nodes, groups)
+            with Supervisor(
+                plan, mountpoint, say, restart=restart, metrics=first, dashboard=dashboard, raft_groups=groups
+            ) as running:
                 running.start(store, **of_volume)
                 ready.tell()
                 _announce(plan, mountpoint, dashboard, "stop it with Ctrl-C")

@@ -27,10 +27,11 @@ def promote(
     admin_at: AdminOption = "",
 ) -> None:
     """Make a learner a voter when it has caught up."""
-    from keelfs.admin.node import joining
+    from keelfs.admin.node import groups, joining
 
     with asked(server, admin_at) as client:
         joining.promote(client, name, parse_duration(timeout), say)
+        groups.await_nodes(client, parse_duration(timeout), say, node=name)
     say(f"node {name} is a voter")
 
 
@@ -41,24 +42,32 @@ def remove(
     admin_at: AdminOption = "",
 ) -> None:
     """Remove a node from the cluster."""
+    from keelfs.admin.node import groups, joining
+
     with asked(server, admin_at) as client:
-        before = client.members()
-        if name not in {member.name for member in before.members}:
+        before, further = client.members(), groups.with_member(client, name)
+        if joining.find(before, name) is None and not further:
             raise ClientError(
                 f"there is no node {name!r} in the cluster; its nodes are {', '.join(m.name for m in before.members)}",
                 exit_code=ExitCode.USAGE,
             )
-        client.remove_member(name, force=force)
+        if not force:
+            groups.require_not_last(further, name)
+        if joining.find(before, name) is not None:  # first, or the node would join the other Raft groups again
+            client.remove_member(name, force=force)
+        groups.remove_node(further, name, force=force)
     say(f"node {name} is removed from the cluster; stop its server, and empty its directory before you add it again")
 
 
 def transfer(
     server: ServerArgument = "",
     to: Annotated[str, typer.Option(help="The new leader. Default: the most up-to-date voter.")] = "",
+    group: Annotated[int, typer.Option(min=1, help="The Raft group.")] = 1,
     admin_at: AdminOption = "",
 ) -> None:
     """Transfer leadership to another node."""
-    with asked(server, admin_at) as client:
+    with asked(server, admin_at) as cluster:
+        client = cluster.of_group(group)
         reply = client.transfer(to)
         until = time.monotonic() + _TOLD_S
         while not reply.leader and time.monotonic() < until:  # the former leader does not know the new one yet
@@ -69,8 +78,13 @@ def transfer(
 
 def finalize(server: ServerArgument = "", admin_at: AdminOption = "") -> None:
     """End an upgrade: turn on the new release's format. Afterwards no node can go back."""
+    from keelfs.admin.node import groups
+
     with asked(server, admin_at) as client:
-        reply = client.finalize()
+        clients = client.each_group()
+        for number in sorted(clients, reverse=True):  # the others must be able to copy the first group's catalog
+            with groups.named(number, clients):
+                reply = clients[number].finalize()
     if reply.format == reply.format_before:
         say(f"the state already has the newest format, {reply.format}")
     else:

@@ -12,14 +12,16 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
+from keelfs.cli.commands.shared_options import GroupOption, GroupsOption
 from keelfs.config.target import server_admin_addresses
 
 
-def init(data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess]) -> None:
+def init(data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess], groups: GroupsOption = 1) -> None:
     """Create a cluster: a directory becomes its first node. The directory of a single server keeps its volumes."""
-    from keelfs.admin.node import node_directory
+    from keelfs.admin.node import group_directory, node_directory
 
     node_directory.found(data, settings_given(at, access))
+    group_directory.want(data, groups)
     say(f"{data} is node {at.name}, the first of a new cluster; start it with: {command('server', '--data', data)}")
 
 
@@ -36,7 +38,7 @@ def add(
     timeout: Annotated[str, typer.Option(help="How long --promote waits while the node makes no progress.")] = "10m",
 ) -> None:
     """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
-    from keelfs.admin.node import joining
+    from keelfs.admin.node import groups, joining
 
     timeout_s = parse_duration(timeout)
     made = settings_given(at, access, server_admin_addresses(server, server_admin))
@@ -45,6 +47,7 @@ def add(
         say(f"node {at.name} is a learner of the cluster; start it with: {command('server', '--data', data)}")
         if promote:
             joining.promote(client, at.name, timeout_s, say)
+            groups.await_nodes(client, timeout_s, say, node=at.name)
             say(f"node {at.name} is a voter")
         else:
             say(f"it will serve mounts. If it should vote too, run: {command('cluster', 'promote', at.name, server)}")
@@ -53,10 +56,12 @@ def add(
 def waive(
     index: Annotated[int, typer.Argument(min=1, max=2**63 - 1, help="Index of the log entry, as in the node's error message.")],
     data: DataOption,
+    group: Annotated[int, typer.Option(min=1, help="The Raft group whose log has the entry.")] = 1,
 ) -> None:
     """Let a stopped node skip a log entry that it cannot apply. Do this on every node, then start them."""
-    from keelfs.admin.node import node_directory
+    from keelfs.admin.node import group_directory, node_directory
 
+    data = group_directory.chosen(data, group)[group]
     node_directory.waive(data, index)
     say(f"the node in {data} will skip what fails in entry {index}; run the same command on every node, then start them all")
 
@@ -67,33 +72,40 @@ def recover(
         bool,
         typer.Option("--yes-i-accept-data-loss", help="Make the change. Without it, only show the state of the directory."),
     ] = False,
+    group: GroupOption = None,
 ) -> None:
     """Go on with one node after the loss of a majority. Acknowledged changes may be lost."""
-    from keelfs.admin.node import node_directory
+    from keelfs.admin.node import group_directory, node_directory
 
+    places = group_directory.chosen(data, group)
+    survivors = {number: node_directory.survivor_of(place) for number, place in places.items()}  # before any is changed
     if not accept:
-        found = node_directory.survivor_of(data)
-        emit_fields(
-            (
-                ("node", found.name),
-                ("cluster", found.identity.cluster_id),
-                ("members", ", ".join(f"{m.name}{'' if m.voter else ' (learner)'}" for m in found.membership.members)),
-                ("last term", found.last_term),
-                ("last index", found.last_index),
-                ("state", f"up to {found.state_index}"),
+        for number, found in sorted(survivors.items()):
+            emit_fields(
+                (
+                    *((("Raft group", number),) if group_directory.further(data) else ()),
+                    ("node", found.name),
+                    ("cluster", found.identity.cluster_id),
+                    ("members", ", ".join(f"{m.name}{'' if m.voter else ' (learner)'}" for m in found.membership.members)),
+                    ("last term", found.last_term),
+                    ("last index", found.last_index),
+                    ("state", f"up to {found.state_index}"),
+                )
             )
-        )
         raise ClientError(
             "nothing was changed. Choose the surviving node with the highest last term; if several have it, the one with the "
             "highest last index. Repeat the command there with --yes-i-accept-data-loss. Changes that only other nodes have "
             "are then lost, even acknowledged ones. Empty the directories of the other nodes before they run again",
             exit_code=ExitCode.USAGE,
         )
-    was, now = node_directory.go_alone(data)
-    say(
-        f"{data} is now a cluster of its own: node {now.name}, cluster {now.identity.cluster_id}, with everything up to index "
-        f"{was.last_index} of term {was.last_term}. Start it with: {command('server', '--data', data)}"
-    )
-    others = [member.name for member in was.membership.members if member.name != was.name]
-    if others:
-        say(f"empty the directories of {', '.join(others)} before you add them again with 'keelfs cluster add'")
+    for place in places.values():
+        was, now = node_directory.go_alone(place)
+        say(
+            f"{place} is now a cluster of its own: node {now.name}, cluster {now.identity.cluster_id}, with everything up to "
+            f"index {was.last_index} of term {was.last_term}. Start it with: {command('server', '--data', data)}"
+        )
+    if others := ", ".join(member.name for member in was.membership.members if member.name != was.name):
+        if group in (None, 1):
+            say(f"empty the directories of {others} before you add them again with 'keelfs cluster add'")
+        else:
+            say(f"on {others}, stop the server and delete {group_directory.GROUPS}/{group}; these nodes then join again")

@@ -1,0 +1,92 @@
+"""Which nodes a Raft group should have, and which of them should lead. Pure; group_keeper.py acts on it.
+
+Members
+- A group without `nodes` has the members of the first group, with their roles there. So has a group none of whose `nodes` is a
+  member, as in a restored cluster. Otherwise its `nodes` are its voters.
+- A node that has left the cluster is removed when it is unreachable too. `cluster remove` normally does that before.
+- Any other member is removed only when all wanted voters vote and are reachable. So a group never has fewer working voters than
+  the operator has asked for, unless it had before.
+
+Leaders
+- The preferred leader of group N is the Nth of its voters by name, counted round.
+- Another leader hands over when the preferred one has been reachable and caught up for STEADY_S. That time doubles with each
+  attempt, so that a node that fails again and again gets few.
+- A node that took over from a leader that still works was probably chosen by an operator, and keeps the group for CHOSEN_S.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from keelfs.admin.node.joining import CLOSE, find
+from keelfs.base.retry import RetryPolicy
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from keelfs.protos import admin_pb2
+
+STEADY_S: Final = 10.0
+CHOSEN_S: Final = 900.0
+_STEADY: Final = RetryPolicy(STEADY_S, CHOSEN_S)
+
+
+def wanted(nodes: Sequence[str], first: Mapping[str, bool]) -> Mapping[str, bool]:
+    """The members of a group with these `nodes`, and whether each votes. `first`: the same of the first group."""
+    return {name: True for name in nodes if name in first} or first
+
+
+def surplus(nodes: Sequence[str], first: Mapping[str, bool], led: admin_pb2.MembersReply) -> str:
+    """A member to remove now, or "". `led`: the members as the group's leader sees them. A voter that should not vote is
+    removed too, and joins again as a learner."""
+    members = wanted(nodes, first)
+    working = {one.name for one in led.members if one.voter and one.reachable and one.lag <= CLOSE}
+    is_complete = working >= {*nodes, *(name for name, votes in members.items() if votes)}
+    for one in sorted(led.members, key=lambda one: one.name == led.leader):
+        if one.name not in first:
+            if not one.reachable:
+                return one.name
+        elif is_complete and (one.name not in members or one.voter > members[one.name]):
+            return one.name
+    return ""
+
+
+def preferred(group: int, reply: admin_pb2.MembersReply) -> str:
+    """The node that should lead; "" if no voter is known."""
+    voters = sorted(one.name for one in reply.members if one.voter)
+    return voters[(group - 1) % len(voters)] if voters else ""
+
+
+class Handover:
+    """Decides when this node gives the leadership of one group to the preferred node. Times are monotonic seconds."""
+
+    def __init__(self, group: int) -> None:
+        self._group = group
+        self._preferred = ""
+        self._former = ""  # the last other leader, while it stays reachable
+        self._steady_since_s: float | None = None
+        self._attempts = 0
+        self._attempt_s = 0.0
+
+    def due(self, reply: admin_pb2.MembersReply, now_s: float) -> admin_pb2.MemberStatus | None:
+        """The node to hand over to now. Call it every second or so, with the members as this node sees them."""
+        before, self._preferred = self._preferred, preferred(self._group, reply)
+        if before != self._preferred:
+            self._former, self._steady_since_s, self._attempts = "", None, 0
+        if reply.leader != reply.name:
+            self._former, self._steady_since_s = reply.leader or self._former, None
+            return None
+        if (former := find(reply, self._former)) is None or not former.reachable:
+            self._former = ""
+        heir = find(reply, self._preferred)
+        if heir is None or heir.name == reply.name or not heir.reachable or heir.lag > CLOSE or heir.HasField("image"):
+            self._steady_since_s = None
+            return None
+        if now_s - self._attempt_s > 2 * CHOSEN_S:
+            self._attempts = 0
+        if self._steady_since_s is None:
+            self._steady_since_s = now_s
+        if now_s - self._steady_since_s < (CHOSEN_S if self._former else _STEADY.delay_s(self._attempts)):
+            return None
+        self._steady_since_s, self._attempts, self._attempt_s = None, self._attempts + 1, now_s
+        return heir

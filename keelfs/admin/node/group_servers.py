@@ -1,0 +1,144 @@
+"""Lets the server of the first Raft group run the node's other groups: one thread for each (group_keeper.py).
+
+Without groups, it only reads the empty catalog now and then. A clean stop of the first group's server stops the others too.
+After an error or a kill they go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from typing import TYPE_CHECKING, Final
+
+from keelfs.admin.node import group_directory
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all
+from keelfs.core.cluster import catalog, mirror
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.errors import CorruptState
+from keelfs.raft.errors import ReplicationError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from keelfs.admin.node.group_keeper import GroupKeeper, Layout
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.metaserver.server import Server
+
+_log = get_logger(__name__)
+
+_LOOK_S: Final = 0.5
+_CONFIRM_S: Final = 5.0
+
+
+class GroupServers:
+    """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`."""
+
+    layout: Layout
+    _server: Server
+    _loop: asyncio.AbstractEventLoop
+
+    def __init__(self, config: ServerConfig, arguments: Sequence[str], metrics: str) -> None:
+        self.data = config.data_dir.absolute()
+        self.settings = _settings(config)
+        self._arguments = arguments
+        self._metrics = metrics
+        self._keepers: dict[int, GroupKeeper] = {}
+        self._ending = threading.Event()
+        self._stops = False
+
+    @contextlib.asynccontextmanager
+    async def beside(self, server: Server) -> AsyncIterator[None]:
+        """Keep the groups while the server runs. `close` must follow."""
+        self._server, self._loop = server, asyncio.get_running_loop()
+        watching = asyncio.create_task(self._watch())
+        try:
+            yield
+            self._stops = True
+        finally:
+            self._ending.set()
+            await cancel_all([watching])
+        self._interrupt()  # now, so that all groups hand over their leaderships at the same time
+
+    def close(self) -> None:
+        """After a clean stop, wait until the other servers have ended. Raises ClientError, OSError."""
+        for keeper in self._keepers.values() if self._stops else ():
+            if keeper.process is not None:
+                while keeper.is_alive():  # it may be starting a server
+                    keeper.join(_LOOK_S)
+                    self._interrupt()
+                keeper.process.stop()
+
+    def _interrupt(self) -> None:
+        for keeper in self._keepers.values():
+            if keeper.process is not None:
+                keeper.process.interrupt()
+
+    async def _watch(self) -> None:
+        # The state lacks the newest groups until the first group has a leader again.
+        known, wanted, told = set(group_directory.further(self.data)), group_directory.wanted(self.data), ""
+        while True:
+            try:
+                known |= {one.number for one in catalog.groups(self._server.store)}
+                if known:
+                    self.layout = self._layout()
+                    for group in sorted(known - self._keepers.keys()):
+                        self._keepers[group] = self._keep(group)
+                if wanted and self._server.leader_state is not None:
+                    await asyncio.to_thread(self._create, wanted)
+                    wanted = 0
+            except (ClientError, CorruptState, OSError) as error:
+                if told != (told := str(error)):
+                    _log.error("the other Raft groups cannot be started", reason=told)
+            await asyncio.sleep(_LOOK_S)
+
+    def _keep(self, group: int) -> GroupKeeper:
+        from keelfs.admin.node.group_keeper import GroupKeeper
+        from keelfs.admin.node.group_process import GroupProcess, arguments_for
+
+        process = None
+        if group != FIRST:
+            arguments = arguments_for(group, self.data, self.settings, self._metrics, self._arguments)
+            process = GroupProcess(self.data, group, group_directory.settings(self.settings, group), arguments)
+        keeper = GroupKeeper(self, group, process, self._ending)
+        keeper.start()
+        return keeper
+
+    def _create(self, count: int) -> None:
+        """Carry out `cluster init --groups`."""
+        from keelfs.admin.node import groups
+        from keelfs.admin.node.group_keeper import client_of
+
+        with contextlib.closing(client_of(self.settings, self.settings.told_admin)) as client:
+            groups.add_up_to(client, count)
+        group_directory.want(self.data, 0)
+
+    def _layout(self) -> Layout:
+        from keelfs.admin.node.group_keeper import Layout
+
+        resources = self._server.resources
+        groups = {one.number: one for one in catalog.groups(resources.store)}
+        is_mirror = mirror.find(resources.store) is not None
+        return Layout(groups, resources.members(), resources.replicator.identity.node_id, is_mirror)
+
+    def confirmed(self) -> Layout:
+        async def read() -> Layout:
+            async with asyncio.timeout(_CONFIRM_S):
+                await self._server.resources.replicator.read_barrier()
+            return self._layout()
+
+        try:
+            if self._ending.is_set():
+                raise TimeoutError
+            return asyncio.run_coroutine_threadsafe(read(), self._loop).result(_CONFIRM_S)
+        except (ReplicationError, TimeoutError) as error:
+            raise ClientError("the first group has no leader that confirms the catalog") from error
+
+
+def _settings(config: ServerConfig) -> NodeSettings:
+    files = (config.tls.ca, config.tls.cert, config.tls.key) if config.tls is not None else ("", "", "")
+    told = (config.advertise_client, config.advertise_admin, config.advertise_peer)
+    return NodeSettings(config.name, config.listen, config.admin, config.peer_listen or "", *told, *files, config.insecure)

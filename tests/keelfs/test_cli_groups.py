@@ -1,0 +1,113 @@
+"""A node runs a server for each Raft group. tests/integration/test_cluster_groups.py has the cases with several nodes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node import local_plan
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import parse_address
+from tests.cluster import Cluster, keelfs
+from tests.waiting import wait_for
+
+
+def listed(server: str) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = json.loads(keelfs("cluster", "group", "list", server, "--json").stdout)
+    return found
+
+
+def create(cluster: Cluster, name: str, group: int) -> None:
+    cluster.keelfs("format", cluster.url_of(name), "--store", cluster.store, "--group", group)
+
+
+def volumes(cluster: Cluster, group: int) -> list[str]:
+    with cluster.admin() as client:
+        return [one.name for one in client.of_group(group).own_volumes()]
+
+
+def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        killed = cluster.group_pid("n1", 2)
+        assert killed is not None
+        os.kill(killed, signal.SIGKILL)
+        restarted = wait_for(lambda: (pid := cluster.group_pid("n1", 2)) != killed and pid, "a restart", every_s=0.2)
+
+        cluster.server.kill()
+        cluster.server.start()
+        wait_for(lambda: "runs already" in cluster.log("n1"), "the adoption")
+        wait_for(lambda: listed(cluster.address)[1]["leader"], "a leader", every_s=0.2)
+        assert cluster.group_pid("n1", 2) == restarted
+        assert [one["volumes"] for one in listed(cluster.address)] == [0, 1]
+
+        assert cluster.server.stop() == 0
+        assert cluster.group_pid("n1", 2) is None
+
+
+@pytest.mark.soak
+def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> None:
+    url = keelfs("up", "-d", "--groups", 3, home).stdout.strip()
+    try:
+        assert [bool(one["leader"]) for one in listed(url)] == [True] * 3
+        for lock in (home / "up.lock", home / "meta/state/keelfs.lock"):
+            os.kill(int(lock.read_text()), signal.SIGKILL)
+        assert len(local_plan.group_servers(home / "meta")) == 2
+    finally:
+        keelfs("down", home)
+    assert local_plan.group_servers(home / "meta") == {}
+
+
+@pytest.mark.soak
+def test_other_options_restart_a_server_that_was_left(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start()
+        before = cluster.group_pid("n1", 2)
+        cluster.server.kill()
+        cluster.server.arguments += ["--max-sessions", "77"]
+        cluster.server.start()
+        after = wait_for(lambda: (pid := cluster.group_pid("n1", 2)) != before and pid, "a restart", every_s=0.2)
+        assert b"--max-sessions\x0077" in Path(f"/proc/{after}/cmdline").read_bytes()
+
+
+@pytest.mark.soak
+def test_a_busy_port_is_named_and_the_group_starts_when_it_is_free(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start()
+        port = parse_address(cluster.address).port + 6
+        with socket.create_server(("127.0.0.1", port)):
+            done = cluster.keelfs("cluster", "group", "add", cluster.address, "--timeout", "1s", check=False)
+            assert done.returncode == ExitCode.PARTIAL
+            assert f"Raft group 3 needs 127.0.0.1:{port}" in done.stderr
+            wait_for(lambda: "needs the ports of the first group plus 6" in cluster.log("n1"), "the reason")
+        wait_for(lambda: listed(cluster.address)[2]["leader"], "the third group", every_s=0.5)
+
+
+@pytest.mark.soak
+def test_a_group_is_never_founded_again(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.stop()
+        shutil.rmtree(cluster.data() / "groups")
+        cluster.server.start()
+        wait_for(lambda: "groups/2 has no data" in cluster.log("n1"), "the refusal")
+        assert not (cluster.data() / "groups/2").exists()
+
+
+@pytest.mark.soak
+def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.stop()
+        keelfs("cluster", "init", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address, "--groups", 3)
+        cluster.server.start()
+        wait_for(lambda: [one["leader"] for one in listed(cluster.address)] == ["n1"] * 3, "three groups", every_s=0.5)
+        assert volumes(cluster, 2) == ["test"]
+        wait_for(lambda: not (cluster.data() / "groups-wanted").exists())

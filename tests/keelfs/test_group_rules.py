@@ -1,0 +1,71 @@
+"""Which members a Raft group keeps, and when its leader hands over."""
+
+from __future__ import annotations
+
+import pytest
+
+from keelfs.admin.node import group_rules
+from keelfs.admin.node.group_rules import CHOSEN_S, STEADY_S, Handover
+from keelfs.protos import admin_pb2
+
+FIRST = {"a": True, "b": True, "c": True, "d": False}
+
+
+def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
+    """By node a. After a name: ? is a learner, ! is unreachable, ~ is behind."""
+    reply = admin_pb2.MembersReply(name="a", leader=leader)
+    for word in members.split():
+        reply.members.add(name=word[0], voter="?" not in word, reachable="!" not in word, lag=10**6 * ("~" in word))
+    return reply
+
+
+def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None:
+    assert group_rules.wanted((), FIRST) == group_rules.wanted(("x", "y"), FIRST) == FIRST
+    assert group_rules.wanted(("c", "d", "x"), FIRST) == {"c": True, "d": True}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "members", "leaves"),
+    [
+        ("", "a b c d?", ""),
+        ("", "a b c x!", "x"),
+        ("", "a b c x", ""),  # after a recovery of the first group, x is still to be added there
+        ("", "a b c d", "d"),  # it joins again without a vote
+        ("", "a b c! d", ""),
+        ("bcd", "a b c d", "a"),
+        ("bcd", "a b c", ""),
+        ("bcd", "a b c d?", ""),
+        ("bcd", "a b c d!", ""),
+        ("bcd", "a b c d~", ""),
+        ("cd", "a b c d", "b"),  # the leader leaves last
+        ("axy", "a b c", ""),  # a promoted mirror shares one name with its source
+    ],
+)
+def test_a_working_member_leaves_only_when_all_wanted_voters_work(nodes: str, members: str, leaves: str) -> None:
+    assert group_rules.surplus(tuple(nodes), FIRST, seen(members)) == leaves
+
+
+def test_the_leaders_are_spread_over_the_voters() -> None:
+    assert [group_rules.preferred(group, seen("c a d? b!")) for group in range(1, 6)] == list("abcab")
+
+
+def waited_s(handover: Handover, reply: admin_pb2.MembersReply, start_s: int = 0) -> int | None:
+    return next((at for at in range(2 * int(CHOSEN_S)) if handover.due(reply, start_s + at)), None)
+
+
+@pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a"])
+def test_no_handover_to_a_node_that_is_not_ready(members: str) -> None:
+    assert waited_s(Handover(2), seen(members)) is None
+
+
+def test_each_handover_waits_longer_than_the_one_before() -> None:
+    handover = Handover(2)
+    assert [waited_s(handover, seen("a b c"), start_s) for start_s in (0, 100, 200)] == [STEADY_S, 2 * STEADY_S, 4 * STEADY_S]
+
+
+def test_an_operators_transfer_stays_but_that_of_a_restart_does_not() -> None:
+    chosen, restarted = Handover(2), Handover(2)
+    for handover in (chosen, restarted):
+        assert handover.due(seen("a b c", "b"), 0) is None
+    assert restarted.due(seen("a b! c"), 1) is None
+    assert (waited_s(chosen, seen("a b c"), 2), waited_s(restarted, seen("a b c"), 2)) == (CHOSEN_S, STEADY_S)
