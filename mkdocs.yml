@@ -102,6 +102,7 @@ nav:
       - Run:
           - operations/clusters.md
           - operations/sizing.md
+          - operations/move-a-volume.md
           - operations/long-work.md
           - operations/upgrade.md
           - operations/security.md
@@ -135,6 +136,7 @@ nav:
           - internals/takeover.md
           - internals/snapshots.md
           - internals/proxies.md
+          - internals/moves.md
           - internals/prefetching.md
           - internals/invariants.md
           - internals/decisions/README.md

@@ -61,7 +61,7 @@ _SERVICES: Final[dict[str, Any]] = {
 }
 
 #: Reasons of a refusal after which the call certainly had no effect, and may soon succeed.
-_NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls")
+_NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls", "moving")
 
 #: Changelog errors that concern one node: it is down, or keeps less than another one.
 _OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
@@ -243,6 +243,11 @@ class AdminClient:
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only)
         return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
+    def move_volume(self, name: str, group: int = 0, *, abort: bool = False, force: bool = False) -> admin_pb2.MoveStatus:
+        """Begin or abort a move to another Raft group, without waiting for it. With neither, only ask how far it is."""
+        request = admin_pb2.MoveVolumeRequest(volume=name, group=group, abort=abort, force=force)
+        return self._call("MoveVolume", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
+
     # dumps
 
     def dump(self, volume: str, path: bytes, backup: str = "", base: str = "", position: bytes = b"") -> Iterator[bytes]:
@@ -377,10 +382,10 @@ class AdminClient:
         request = admin_pb2.DigestRequest(index=index, timeout_ms=int(timeout_s * 1000))
         return self._call_node("Digest", request, timeout_s=timeout_s + self._timeout_s)  # type: ignore[no-any-return]
 
-    def slices_in_use(self, *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUsePiece]:
+    def slices_in_use(self, volume: str = "", *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUsePiece]:
         """The slices that the metadata refer to, piece by piece, at one moment after this call. `copies`: for a store of
-        copies, with sizes and volumes."""
-        return self._pieces("SlicesInUse", admin_pb2.SlicesInUseRequest(copies=copies))
+        copies, with sizes and volumes. With several Raft groups, it needs `copies` or the `volume` that matters."""
+        return self._pieces("SlicesInUse", admin_pb2.SlicesInUseRequest(copies=copies, volume=volume))
 
     def save_image(self) -> Iterator[admin_pb2.ImagePiece]:
         """The state, piece by piece. While the node saves it, pieces without data show the progress."""

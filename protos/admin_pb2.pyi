@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from keelfs.protos import raft_pb2 as _raft_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -202,6 +203,8 @@ class Volume(_message.Message):
     CAN_SNAPSHOT_FIELD_NUMBER: _builtins.int
     HAS_BACKUP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     root: _builtins.int
@@ -222,6 +225,10 @@ class Volume(_message.Message):
     has_backup_snapshots: _builtins.bool
     group: _builtins.int
     """its Raft group; 0 in a cluster with one"""
+    moves: _builtins.int
+    """how often it has moved to another group"""
+    owner: _builtins.str
+    """the cluster id under which it owns its objects; empty from release 0.2"""
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -246,10 +253,12 @@ class Volume(_message.Message):
         can_snapshot: _builtins.bool = ...,
         has_backup_snapshots: _builtins.bool = ...,
         group: _builtins.int = ...,
+        moves: _builtins.int = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "name", b"name", "next_slice", b"next_slice", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2106,6 +2115,127 @@ class SetPlaceReply(_message.Message):
 Global___SetPlaceReply: _TypeAlias = SetPlaceReply  # noqa: Y015
 
 @_typing.final
+class MoveVolumeRequest(_message.Message):
+    """without `group` and `abort`, it only asks"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    ABORT_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    group: _builtins.int
+    abort: _builtins.bool
+    force: _builtins.bool
+    """with `abort`: a volume that has arrived stops waiting for its source"""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        group: _builtins.int = ...,
+        abort: _builtins.bool = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "force", b"force", "group", b"group", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveVolumeRequest: _TypeAlias = MoveVolumeRequest  # noqa: Y015
+
+@_typing.final
+class MoveStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    OTHER_GROUP_FIELD_NUMBER: _builtins.int
+    KEYS_SENT_FIELD_NUMBER: _builtins.int
+    TROUBLE_FIELD_NUMBER: _builtins.int
+    ABORTED_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    """that has the volume"""
+    phase: _builtins.str
+    """here, copying, paused; at the target: arrived"""
+    other_group: _builtins.int
+    """the target, or after the arrival the source"""
+    keys_sent: _builtins.int
+    trouble: _builtins.str
+    """what the move waits for"""
+    aborted: _builtins.str
+    """why the last move was aborted, if it was"""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        phase: _builtins.str = ...,
+        other_group: _builtins.int = ...,
+        keys_sent: _builtins.int = ...,
+        trouble: _builtins.str = ...,
+        aborted: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aborted", b"aborted", "group", b"group", "keys_sent", b"keys_sent", "other_group", b"other_group", "phase", b"phase", "trouble", b"trouble"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveStatus: _TypeAlias = MoveStatus  # noqa: Y015
+
+@_typing.final
+class MoveStepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    @_builtins.property
+    def step(self) -> _raft_pb2.Item: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        step: _raft_pb2.Item | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveStepRequest: _TypeAlias = MoveStepRequest  # noqa: Y015
+
+@_typing.final
+class MoveStepReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERRNO_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    STEADY_NS_FIELD_NUMBER: _builtins.int
+    errno: _builtins.int
+    detail: _builtins.str
+    has_more: _builtins.bool
+    steady_ns: _builtins.int
+    def __init__(
+        self,
+        *,
+        errno: _builtins.int = ...,
+        detail: _builtins.str = ...,
+        has_more: _builtins.bool = ...,
+        steady_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "errno", b"errno", "has_more", b"has_more", "steady_ns", b"steady_ns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveStepReply: _TypeAlias = MoveStepReply  # noqa: Y015
+
+@_typing.final
 class DumpRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2381,16 +2511,20 @@ class SlicesInUseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COPIES_FIELD_NUMBER: _builtins.int
+    VOLUME_FIELD_NUMBER: _builtins.int
     copies: _builtins.bool
     """for a mirror's own store, which holds copies of these slices: also their sizes and volumes"""
+    volume: _builtins.str
+    """otherwise, with several Raft groups: the volume whose slices must be complete"""
     def __init__(
         self,
         *,
         copies: _builtins.bool = ...,
+        volume: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

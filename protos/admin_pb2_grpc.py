@@ -180,6 +180,16 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceReply.FromString,
                 _registered_method=True)
+        self.MoveVolume = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/MoveVolume',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MoveVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+                _registered_method=True)
+        self.MoveStep = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/MoveStep',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStepReply.FromString,
+                _registered_method=True)
         self.Dump = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/Dump',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
@@ -451,6 +461,21 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MoveVolume(self, request, context):
+        """Moves of volumes between Raft groups (docs/internals/moves.md).
+        does not wait: the leader goes on by itself
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MoveStep(self, request, context):
+        """for the source's leader
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Dump(self, request, context):
         """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
         """
@@ -707,6 +732,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.SetPlace,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.SetPlaceReply.SerializeToString,
+            ),
+            'MoveVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.MoveVolume,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
+            ),
+            'MoveStep': grpc.unary_unary_rpc_method_handler(
+                    servicer.MoveStep,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStepReply.SerializeToString,
             ),
             'Dump': grpc.unary_stream_rpc_method_handler(
                     servicer.Dump,
@@ -1572,6 +1607,60 @@ class Admin:
             '/keelfs.admin.v1.Admin/SetPlace',
             keelfs_dot_protos_dot_admin__pb2.SetPlaceRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.SetPlaceReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MoveVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/MoveVolume',
+            keelfs_dot_protos_dot_admin__pb2.MoveVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MoveStep(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/MoveStep',
+            keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MoveStepReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -75,6 +75,12 @@ class AdminStub:
     ReadCatalog: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadCatalogRequest, _admin_pb2.ReadCatalogReply]
     """these two are for the leaders of the other groups"""
     SetPlace: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetPlaceRequest, _admin_pb2.SetPlaceReply]
+    MoveVolume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MoveVolumeRequest, _admin_pb2.MoveStatus]
+    """Moves of volumes between Raft groups (docs/internals/moves.md).
+    does not wait: the leader goes on by itself
+    """
+    MoveStep: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MoveStepRequest, _admin_pb2.MoveStepReply]
+    """for the source's leader"""
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
@@ -152,6 +158,12 @@ class AdminAsyncStub(AdminStub):
     ReadCatalog: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadCatalogRequest, _admin_pb2.ReadCatalogReply]  # type: ignore[assignment]
     """these two are for the leaders of the other groups"""
     SetPlace: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetPlaceRequest, _admin_pb2.SetPlaceReply]  # type: ignore[assignment]
+    MoveVolume: _aio.UnaryUnaryMultiCallable[_admin_pb2.MoveVolumeRequest, _admin_pb2.MoveStatus]  # type: ignore[assignment]
+    """Moves of volumes between Raft groups (docs/internals/moves.md).
+    does not wait: the leader goes on by itself
+    """
+    MoveStep: _aio.UnaryUnaryMultiCallable[_admin_pb2.MoveStepRequest, _admin_pb2.MoveStepReply]  # type: ignore[assignment]
+    """for the source's leader"""
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
     RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
@@ -400,6 +412,24 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SetPlaceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SetPlaceReply, _abc.Awaitable[_admin_pb2.SetPlaceReply]]: ...
+
+    @_abc_1.abstractmethod
+    def MoveVolume(
+        self,
+        request: _admin_pb2.MoveVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MoveStatus, _abc.Awaitable[_admin_pb2.MoveStatus]]:
+        """Moves of volumes between Raft groups (docs/internals/moves.md).
+        does not wait: the leader goes on by itself
+        """
+
+    @_abc_1.abstractmethod
+    def MoveStep(
+        self,
+        request: _admin_pb2.MoveStepRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MoveStepReply, _abc.Awaitable[_admin_pb2.MoveStepReply]]:
+        """for the source's leader"""
 
     @_abc_1.abstractmethod
     def Dump(

@@ -94,6 +94,9 @@ class Item(_message.Message):
     SET_GROUP_FIELD_NUMBER: _builtins.int
     SET_PLACE_FIELD_NUMBER: _builtins.int
     JOIN_CATALOG_FIELD_NUMBER: _builtins.int
+    LEAVE_VOLUME_FIELD_NUMBER: _builtins.int
+    RECEIVE_VOLUME_FIELD_NUMBER: _builtins.int
+    RAISE_NUMBERS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """0 = the service itself"""
     seq: _builtins.int
@@ -164,6 +167,12 @@ class Item(_message.Message):
     def set_place(self) -> Global___SetPlace: ...
     @_builtins.property
     def join_catalog(self) -> Global___JoinCatalog: ...
+    @_builtins.property
+    def leave_volume(self) -> Global___LeaveVolume: ...
+    @_builtins.property
+    def receive_volume(self) -> Global___ReceiveVolume: ...
+    @_builtins.property
+    def raise_numbers(self) -> Global___RaiseNumbers: ...
     def __init__(
         self,
         *,
@@ -202,12 +211,15 @@ class Item(_message.Message):
         set_group: Global___SetGroup | None = ...,
         set_place: Global___SetPlace | None = ...,
         join_catalog: Global___JoinCatalog | None = ...,
+        leave_volume: Global___LeaveVolume | None = ...,
+        receive_volume: Global___ReceiveVolume | None = ...,
+        raise_numbers: Global___RaiseNumbers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_group", b"set_group", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_group", b"set_group", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "reap", b"reap", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_group", b"set_group", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_group", b"set_group", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format", "skip_numbers", "set_group", "set_place", "join_catalog"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format", "skip_numbers", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -568,6 +580,124 @@ class SetQuota(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetQuota: _TypeAlias = SetQuota  # noqa: Y015
+
+@_typing.final
+class LeaveVolume(_message.Message):
+    """The steps of a volume's move to another Raft group, at its source and at its target (keelfs/core/entry.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    step: _builtins.int
+    group: _builtins.int
+    attempt: _builtins.int
+    batches: _builtins.int
+    why: _builtins.str
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        step: _builtins.int = ...,
+        group: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        batches: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "group", b"group", "keys", b"keys", "step", b"step", "volume_id", b"volume_id", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaveVolume: _TypeAlias = LeaveVolume  # noqa: Y015
+
+@_typing.final
+class ReceiveVolume(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    OWNER_IN_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    step: _builtins.int
+    name: _builtins.str
+    group: _builtins.int
+    moves: _builtins.int
+    attempt: _builtins.int
+    batch: _builtins.int
+    owner: _builtins.str
+    owner_in: _builtins.str
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        step: _builtins.int = ...,
+        name: _builtins.str = ...,
+        group: _builtins.int = ...,
+        moves: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        batch: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        deleted: _abc.Iterable[_builtins.bytes] | None = ...,
+        owner: _builtins.str = ...,
+        owner_in: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "deleted", b"deleted", "group", b"group", "keys", b"keys", "moves", b"moves", "name", b"name", "owner", b"owner", "owner_in", b"owner_in", "step", b"step", "values", b"values", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiveVolume: _TypeAlias = ReceiveVolume  # noqa: Y015
+
+@_typing.final
+class RaiseNumbers(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    @_builtins.property
+    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        counters: _abc.Iterable[_builtins.int] | None = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseNumbers: _TypeAlias = RaiseNumbers  # noqa: Y015
 
 @_typing.final
 class BeginLoad(_message.Message):

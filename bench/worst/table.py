@@ -503,5 +503,8 @@ WITHOUT_ROW: Final = {
     "they need S3 and concern one block, and `file_urls` makes the same checks": ("probe_store", "slice_urls", "read_block"),
     "it needs a store; one step is the first half of `compact_chunk`, and the rest is paced": ("check_copy",),
     "they carry the requests about snapshots above": ("Admin.ReadSnapshots", "Admin.ChangeSnapshots", "Admin.RestoreSnapshot"),
+    "only servers send their keys, in batches of a bounded size": (
+        *("Admin.MoveVolume", "Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
+    ),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -72,6 +72,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "volume list": Runs("volume.list_volumes", _TLS),
         "volume show": Runs("volume.show_volume", _TLS),
         "volume set": Runs("volume.set_volume", _TLS),
+        "volume move": Runs("volume.move_volume", _TLS),
         "volume destroy": Runs("volume.destroy_volume", _TLS),
         "volume key": Lists("Create and rotate the keys of encrypted volumes."),
         "volume key create": Runs("key.create"),

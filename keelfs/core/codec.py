@@ -500,6 +500,7 @@ _SESSION: Final = struct.Struct(">BIQqHH")
 _VOLUME: Final = struct.Struct(">BBQqHI")
 _DESTROYED: Final = 1
 _LOADING: Final = 2
+_AWAY: Final = 3
 _LOAD: Final = struct.Struct(">BQQQQHH")
 _LOAD_ORIGIN: Final = struct.Struct(">HH")
 
@@ -525,14 +526,15 @@ def decode_session(number: int, value: bytes, acked_seq: int) -> Session:
 
 def encode_volume(volume: Volume) -> bytes:
     name, settings = volume.name.encode(), volume.settings_json.encode()
-    state = _DESTROYED if volume.destroyed else _LOADING if volume.loading else 0
+    state = _AWAY if volume.away else _DESTROYED if volume.destroyed else _LOADING if volume.loading else 0
     head = _VOLUME.pack(VERSION, state, volume.root, volume.created_ns, len(name), len(settings))
     return head + name + settings
 
 
 def decode_volume(number: int, value: bytes) -> Volume:
     (state, root, created_ns), (name, settings) = _with_tails(_VOLUME, value, f"volume {number}")
-    return Volume(number, _text(name), Ino(root), _text(settings), created_ns, state == _DESTROYED, state == _LOADING)
+    states = state == _DESTROYED, state == _LOADING, state == _AWAY
+    return Volume(number, _text(name), Ino(root), _text(settings), created_ns, *states)
 
 
 def encode_load(load: Load) -> bytes:

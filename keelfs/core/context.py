@@ -87,9 +87,9 @@ def load_for(txn: ReadTxn, ctx: Context, ino: int) -> Inode:
 
 
 def load_volume(txn: ReadTxn, number: int, *, loading: bool = False, destroyed: bool = False) -> Volume:
-    """The volume. ENOENT if it does not exist, or is in a state that the caller does not accept."""
+    """The volume. ENOENT if it does not exist, is away, or is in a state that the caller does not accept."""
     value = txn.get(volume_key(number)) if number < 1 << 32 else None
     volume = None if value is None else decode_volume(number, value)
-    if volume is None or (volume.loading and not loading) or (volume.destroyed and not destroyed):
+    if volume is None or volume.away or (volume.loading and not loading) or (volume.destroyed and not destroyed):
         raise FsError(errno.ENOENT, f"volume {number} does not exist")
     return volume

@@ -691,6 +691,47 @@ class DropClone:
     seq: int
 
 
+@_value
+class LeaveVolume:
+    """A step of a move at its source (ops/leave_volume.py). `group`: the target. `batches`: how many it has received. `keys`:
+    to remove. `why`: the reason of an abort."""
+
+    volume: int
+    step: int
+    group: int = 0
+    attempt: int = 0
+    batches: int = 0
+    keys: tuple[bytes, ...] = ()
+    why: str = ""
+
+
+@_value
+class ReceiveVolume:
+    """A step of a move at its target (ops/receive_volume.py). `group`: the source. `moves` and `attempt` are the ticket.
+    `batch`: how many batches came before. `owner`, `owner_in`: see cluster/moves.py."""
+
+    volume: int
+    step: int
+    name: str = ""
+    group: int = 0
+    moves: int = 0
+    attempt: int = 0
+    batch: int = 0
+    keys: tuple[bytes, ...] = ()
+    values: tuple[bytes, ...] = ()
+    deleted: tuple[bytes, ...] = ()
+    owner: str = ""
+    owner_in: str = ""
+
+
+@_value
+class RaiseNumbers:
+    """Raise the counters and the versions to those of a move's source."""
+
+    counters: tuple[int, ...]
+    version: int
+
+
 Op = (
     Create
     | MkDir
@@ -751,6 +792,9 @@ Op = (
     | SetGroup
     | SetPlace
     | JoinCatalog
+    | LeaveVolume
+    | ReceiveVolume
+    | RaiseNumbers
 )
 
 

@@ -76,6 +76,7 @@ CHANGED: Final = b"x"
 SCHEDULE: Final = b"o"
 RAFT_GROUP: Final = b"0"
 PLACE: Final = b"1"
+MOVE: Final = b"2"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -144,6 +145,7 @@ TABLE: Final = (
     Kind(SCHEDULE, "schedule of snapshots", "volume u32, directory u64", "version u8; hourly, daily, weekly, u16 each"),
     Kind(RAFT_GROUP, "Raft group", "number u8", "version u8, JSON"),
     Kind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32"),
+    Kind(MOVE, "move of a volume", "`v`, volume u32; `k`, volume u32, received key", "version u8, phase u8, JSON; version u8"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -161,6 +163,10 @@ MIRROR: Final = b"Mmirror"  # the source of this mirror, and its progress (mirro
 EPOCH: Final = b"Mepoch"  # the cluster that this one has replaced (succession.py)
 FENCE: Final = b"Mfence"  # the cluster that has replaced this one
 OWN_GROUP: Final = b"Mgroup"  # the number of this Raft group, if the cluster has several (cluster/catalog.py)
+AHEAD: Final = b"Mahead"  # how far versions are ahead of the log, since a volume came from a group with higher ones
+
+MOVES: Final = MOVE + b"v"
+RECEIVED: Final = MOVE + b"k"
 
 #: The type of account in the key of an OWNER.
 USER: Final = b"u"
@@ -253,6 +259,15 @@ def volume_name(name: str) -> bytes:
 
 def acl_number(digest: bytes) -> bytes:
     return ACL_NUMBER + digest
+
+
+def move(volume: int) -> bytes:
+    return MOVES + _U32.pack(volume)
+
+
+def received(volume: int) -> bytes:
+    """The prefix of the keys that note what the target of a move has received."""
+    return RECEIVED + _U32.pack(volume)
 
 
 def trash(volume: int) -> bytes:

@@ -10,6 +10,7 @@ Rules
    effect, they are refused with ECANCELED, and the mount decides which of them to send again.
  - Once another cluster has replaced this one, operations that would change a file are refused with EROFS (succession.py). They
    leave nothing either.
+ - While a move has frozen a volume, its operations are refused with FROZEN and leave nothing (cluster/moves.py).
  - An FsError becomes a Result. Any other exception is a bug or damage and leaves the entry half applied: the caller must roll
    back its writes before anything else happens. If the exception is one of DETERMINISTIC, `contain` then applies the entry
    again, refuses the items that fail, and puts their volume into quarantine (quarantine.py). Any other exception stops the
@@ -29,7 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, entry, keys, quarantine, volumes
 from keelfs.core.access import grant_table
-from keelfs.core.cluster import catalog, claims, forks, formats, mirror, succession
+from keelfs.core.cluster import catalog, claims, forks, formats, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
@@ -49,11 +50,13 @@ from keelfs.core.ops import (
     finish_load,
     grow_clone,
     lease_ids,
+    leave_volume,
     link,
     load_nodes,
     lock,
     note_reads,
     reap,
+    receive_volume,
     recharge,
     remove,
     rename,
@@ -88,6 +91,7 @@ class Operation(NamedTuple):
     opens: bool = False  # its session holds the resulting file open
     in_quarantine: bool = False  # allowed on a damaged volume (quarantine.py)
     when_replaced: bool = False  # allowed after another cluster has replaced this one (succession.py)
+    when_frozen: bool = False  # allowed while the volume moves to or from another Raft group (cluster/moves.py)
     since: int = 0  # the format of the state from which it may enter the log (cluster/formats.py)
     #: Applied instead when the operation fails on damage: for operations that must not fail.
     fallback: Callable[[WriteTxn, Context, Any], Result] | None = None
@@ -150,7 +154,12 @@ OPS: Final[dict[type, Operation]] = {
     entry.MirrorStore: Operation(lambda txn, _, op: mirror.keep(txn, op)),
     entry.AddGrant: Operation(grant_table.add, when_replaced=True),
     entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
-    entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True),
+    entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True, when_frozen=True),
+    entry.LeaveVolume: Operation(
+        leave_volume.apply, volumes.stated, in_quarantine=True, when_replaced=True, when_frozen=True, since=formats.GROUPS
+    ),
+    entry.ReceiveVolume: Operation(receive_volume.apply, volumes.stated, when_frozen=True, since=formats.GROUPS),
+    entry.RaiseNumbers: Operation(receive_volume.raise_numbers, since=formats.GROUPS),
     entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
     entry.SetGroup: Operation(catalog.set_group, since=formats.GROUPS),
     entry.SetPlace: Operation(catalog.set_place, since=formats.GROUPS),
@@ -158,6 +167,8 @@ OPS: Final[dict[type, Operation]] = {
 }
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
+#: No caller gets this result: the service has it send the operation again, here or to the volume's new group.
+FROZEN: Final = Result(errno.EREMOTE, "the volume is moving to another Raft group; try again")
 
 #: Up to this many acknowledged results are deleted key by key; for more, a scan finds those that exist.
 _FORGET_ONE_BY_ONE: Final = 256
@@ -196,6 +207,8 @@ def _steps(
         if len(records) == len(entry.items):
             _tick(txn, entry)
             return mirror.follow(txn, records, apply_one or _apply)
+    if entry.volume and moves.is_frozen(txn, entry.volume):
+        return _apply_frozen(txn, entry)
     if apply_one is not None:
         return apply_one(txn, entry, fence)
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
@@ -211,6 +224,13 @@ def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
 def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:
     version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
     return _in_order(txn, version, times, entry, None if fence is None else partial(_refusal, fence=fence))
+
+
+def _apply_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
+    """The volume's keys may be incomplete, so neither snapshots nor accounts follow the writes."""
+    version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
+    ctx = Context(version, times[1], 0, volumes.CLUSTER, 0, UsageAccounting(txn, times[0]), *times)
+    return [_run(txn, ctx, item.op) if OPS[type(item.op)].when_frozen else FROZEN for item in entry.items]
 
 
 def _in_order(

@@ -154,10 +154,11 @@ class Volume(NamedTuple):
     created_ns: int
     destroyed: bool  # being removed; no session may attach
     loading: bool = False  # being made from a dump; no session may attach
+    away: bool = False  # another Raft group owns it, and its keys are arriving or leaving; queries do not find it
 
     @property
     def is_live(self) -> bool:
-        return not (self.destroyed or self.loading)
+        return not (self.destroyed or self.loading or self.away)
 
 
 class Usage(NamedTuple):

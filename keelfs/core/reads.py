@@ -12,6 +12,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import moves
 from keelfs.core.context import load, load_known, load_volume
 from keelfs.core.data import extents
 from keelfs.core.data.slices import ChunkRun, chunk_runs, further_owners
@@ -350,14 +351,15 @@ def volume_by_name(txn: ReadTxn, name: str) -> Volume:
 
 
 def volumes(txn: ReadTxn) -> Iterator[Volume]:
-    """All volumes, by number. Volumes with a damaged record are left out, so that the others can still be served."""
-    return _sound(txn.scan(keys.VOLUME), lambda key, value: codec.decode_volume(keys.short_at(key, 1), value))
+    """All volumes of this Raft group, by number. Those with a damaged record are left out, so that the others can be served."""
+    found = _sound(txn.scan(keys.VOLUME), lambda key, value: codec.decode_volume(keys.short_at(key, 1), value))
+    return (one for one in found if not one.away)
 
 
 def session(txn: ReadTxn, number: int) -> Session | None:
-    """The session if it is open or dormant, or None."""
+    """The session if it is open or dormant, or None. No leader has the sessions of a volume that a move has frozen."""
     value = txn.get(keys.session(number))
-    if value is None:
+    if value is None or moves.is_frozen(txn, codec.root_of_session(value)[0]):
         return None
     acked = txn.get(keys.session_acked(number))
     if acked is None:

@@ -169,7 +169,15 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LOAD: _volumes,
     keys.TRASH: _volumes,
     keys.QUARANTINE: _volumes,
+    keys.MOVE: lambda txn, key, value: keys.short_at(key, 2),
 }
+#: Of all keys that tell their volume, in order of deletion.
+PREFIXES: Final = tuple(_OWNERS)
+
+
+def narrowed(prefix: bytes, volume: int) -> bytes:
+    """The longest prefix that all keys of this kind and volume have."""
+    return prefix + volume.to_bytes(4) if _OWNERS[prefix] is _volumes else prefix
 
 
 def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
@@ -181,17 +189,24 @@ def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
             after = pairs[-1][0]
             for key, value in pairs:
                 if of_key(txn, key, value) not in kept:
-                    if chunk := history.chunk_of(key, value):
-                        _drop_slices(txn, chunk)
-                    txn.delete(key)
+                    drop(txn, key, value)
             yield
 
 
-def _drop_slices(txn: WriteTxn, chunk: bytes) -> None:
-    for held in extents.slices(chunk):
-        for key in (keys.inline(held.slice), keys.slice_refs(held.slice), keys.digests(held.slice)):
-            if txn.get(key) is not None:
-                txn.delete(key)
+def drop(txn: WriteTxn, key: bytes, value: bytes) -> None:
+    """Delete a key of a volume that leaves this state. A chunk takes the keys of its slices along, but frees no objects."""
+    for held in extents.slices(history.chunk_of(key, value) or extents.EMPTY):
+        for other in (keys.inline(held.slice), keys.slice_refs(held.slice), keys.digests(held.slice)):
+            if txn.get(other) is not None:
+                txn.delete(other)
+    txn.delete(key)
+
+
+def drop_record(txn: WriteTxn, volume: int) -> None:
+    """Delete a volume's own record and its name, if they exist."""
+    if (value := txn.get(keys.volume(volume))) is not None:
+        txn.delete(keys.volume_name(codec.decode_volume(volume, value).name))
+        txn.delete(keys.volume(volume))
 
 
 # --- counters ---------------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads
-from keelfs.core.cluster import mirror, succession
+from keelfs.core.cluster import mirror, moves, succession
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
@@ -30,7 +30,7 @@ from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
-from keelfs.metaserver.admin.group_admin import GroupAdmin
+from keelfs.metaserver.admin.move_admin import MoveAdmin
 from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
@@ -60,7 +60,7 @@ async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str) -> i
     return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP), by=by), volume.name).count
 
 
-class AdminService(GroupAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
+class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     """Implements protos/admin.proto."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
@@ -103,6 +103,8 @@ class AdminService(GroupAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._reported(request.name)
         volume = self._find(request.name)
         attached = [session for session in leader_state.sessions if session.volume == volume.id]
+        if moves.find(self._txn, volume.id).is_under_way:
+            raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is moving to another Raft group; wait for that")
         if not request.force and not volume.destroyed:
             self._require_unused(volume, len(attached))
         if request.check_only:
@@ -235,6 +237,8 @@ class AdminService(GroupAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             can_snapshot=held is None and backup_snapshots.are_possible(self._txn),
             has_backup_snapshots=backup_snapshots.exist(self._txn, volume),
             group=self._resources.config.group if referrals.has_groups(self._resources) else 0,
+            moves=moves.find(self._txn, volume.id).moves,
+            owner=mirror.owner_of(self._txn, volume.id, self._resources.cluster_id()),
         )
 
     # --- snapshots ---
@@ -395,9 +399,23 @@ class AdminService(GroupAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         if fence is not None:
             raise AdminError(errno.EROFS, "replaced", f"{succession.text(fence)}. Look for garbage there")
         await self._reported()
+        before = None if request.copies else self._at_rest(request.volume)
         async with contextlib.aclosing(self._dumps.slices_in_use(copies=request.copies)) as pieces:
             async for piece in pieces:
+                if piece.end and not request.copies and self._at_rest(request.volume) != before:
+                    raise AdminError(errno.EBUSY, "in-use", "the volume has moved meanwhile; nothing was removed. Try again")
                 yield piece
+
+    def _at_rest(self, name: str) -> tuple[int, moves.Ticket] | None:
+        """Require that this Raft group has all of a volume's slices, and may delete. The result changes with each move."""
+        if not name:
+            if referrals.has_groups(self._resources):
+                raise AdminError(errno.EINVAL, "refused", "this cluster has several Raft groups; upgrade `keelfs` to run gc")
+            return None
+        volume = self._find(name, frozen=True)
+        if (move := moves.find(self._txn, volume.id)).is_under_way:
+            raise AdminError(errno.EBUSY, "in-use", f"volume {name!r} is moving to another Raft group; try again after that")
+        return volume.id, move.ticket
 
     @answering
     async def Repair(self, request: raft_pb2.Repair, call: Call) -> admin_pb2.RepairReply:
@@ -407,6 +425,8 @@ class AdminService(GroupAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def _repair(self, leader_state: LeaderState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
         op = log_format.decode_repair(request)
         require_sane(op)
+        if moves.incomplete(self._txn):
+            raise AdminError(errno.EBUSY, "in-use", "a volume is moving to or from this Raft group; repair it after that")
         result = await leader_state.writes.call(op, by=by)
         if result.errno:
             raise AdminError(result.errno, "moved-on", result.detail)

@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 import grpc
 
 from keelfs.core import reads
+from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -26,6 +27,7 @@ from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.read_barrier import NoQuorum
+from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protocol import wire
@@ -88,9 +90,12 @@ class AdminPortService:
             raise referrals.for_call(self._resources, FIRST)
         return kept
 
-    def _find(self, name: str) -> Volume:
+    def _find(self, name: str, *, frozen: bool = False) -> Volume:
+        """`frozen`: also while a move has paused it."""
         if home := referrals.other_home(self._resources, name):
             raise referrals.for_call(self._resources, home)
+        if (move := moves.by_name(self._txn, name)).is_away or (move.is_frozen and not frozen):
+            raise _translate(VolumeFrozen(), "")
         try:
             return reads.volume_by_name(self._txn, name)
         except FsError as error:
@@ -128,6 +133,8 @@ def _translate(error: Exception, leader: str) -> AdminError:
             return AdminError(errno.EBADMSG, "damaged", f"the metadata is damaged: {error}; run `keelfs fsck`")
         case NotLeader():
             return not_leader(leader)
+        case VolumeFrozen():
+            return AdminError(errno.EAGAIN, "moving", str(error))
         case NoQuorum() | TimeoutError():
             return AdminError(errno.EAGAIN, "no-quorum", str(error) or "no majority of the cluster answers")
         case Refused():

@@ -113,6 +113,7 @@ RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
     "Admin.ListGroups": Rule(_MIRROR + _OPERATOR),
     "Admin.SetGroup": Rule(logged=True),
+    **_rows("Admin", "MoveVolume MoveStep", Rule()),
     **_rows("Admin", "ReadCatalog SetPlace", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),
@@ -145,6 +146,8 @@ RULES: Final[dict[str, Rule]] = {
 
 #: The calls that the first Raft group answers.
 OF_CATALOG: Final = frozenset(_rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace", Rule()))
+#: Besides streams, these read a volume for long, and change nothing.
+LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo", Rule()))
 _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", Rule()))
 
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.

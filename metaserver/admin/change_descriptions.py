@@ -39,6 +39,7 @@ _HOUSEKEEPING: Final = frozenset(
     {
         *("lease_ids", "skip_numbers", "finish_deletes", "note_reads", "reap", "recharge"),
         *("set_lock", "cancel_lock", "note_mirror", "repack"),
+        *("leave_volume", "receive_volume", "raise_numbers"),
     }
 )
 
@@ -101,7 +102,9 @@ class Describer:
         item = entry.items[at]
         session = item.session or getattr(op, "session", 0)
         who = self._history.who(session)
-        volume = who.volume if who is not None else getattr(op, "volume_id", entry.volume if _is_about_inode(op) else 0)
+        volume = (
+            who.volume if who is not None else getattr(op, "volume_id", entry.volume if session or _is_about_inode(op) else 0)
+        )
         wanted = self._wanted
         if wanted.volume and volume != wanted.volume:
             return None

@@ -13,7 +13,7 @@ import contextlib
 import errno
 import inspect
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -21,13 +21,16 @@ from typing import Any, Final
 import grpc
 
 from keelfs.base.log import get_logger
+from keelfs.core import reads
 from keelfs.core.access.grant import Grant, Role
+from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.admin.base_service import AdminPortService, abort
 from keelfs.metaserver.admin.call import Call, Connection
-from keelfs.metaserver.admin.call_rules import OF_CATALOG, RULES, VISITS, authorize, authorize_visit, volume_named
+from keelfs.metaserver.admin.call_rules import LONG_READS, OF_CATALOG, RULES, VISITS, authorize, authorize_visit, volume_named
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
@@ -67,7 +70,10 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
         async def answer(request: Any, context: Any) -> Any:
             async with admitted(request, context) as call:
+                require_unmoved = self._watch_moves(method, request)
                 reply = await inner(request, call)
+                if method in LONG_READS:
+                    require_unmoved()
                 if RULES[method].shows and (downlinks := self._leadership.downlinks()) is not None:
                     await downlinks.applied()
                 if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
@@ -76,10 +82,13 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
         async def stream(request: Any, context: Any) -> None:
             async with admitted(request, context) as call, contextlib.aclosing(inner(request, call)) as pieces:
+                require_unmoved = self._watch_moves(method, request)
                 async for piece in pieces:
                     if call.ended is not None:
                         raise call.ended
+                    require_unmoved()
                     await context.write(piece)
+                require_unmoved()
 
         return handler._replace(**{kind: stream if inspect.isasyncgenfunction(inner) else answer})
 
@@ -121,6 +130,20 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         is_told = self._leadership.opened_s is not None and referrals.may_know(grants, volume)
         if is_told and (home := referrals.other_home(self._resources, volume)):
             raise referrals.for_call(self._resources, home)
+
+    def _watch_moves(self, method: str, request: object) -> Callable[[], None]:
+        """A function that raises a referral if the call's volume has left since, so that the call may have missed keys."""
+        name = volume_named(method, request)
+        with contextlib.suppress(FsError, CorruptState):  # the call itself meets these, and reports them
+            if name and referrals.has_groups(self._resources):
+                volume = reads.volume_by_name(self._txn, name).id
+                return partial(self._require_unmoved, volume, moves.find(self._txn, volume).moves)
+        return lambda: None
+
+    def _require_unmoved(self, volume: int, count: int) -> None:
+        with contextlib.suppress(CorruptState):
+            if (move := moves.find(self._txn, volume)).moves != count:
+                raise referrals.for_call(self._resources, move.group)
 
     def _visitor(self, dashboard: Caller, address: str, login: str) -> Caller:
         """Raises Denied, AdminError."""

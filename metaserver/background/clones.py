@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import keys, machine
+from keelfs.core import keys, machine, volumes
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
@@ -39,7 +39,7 @@ from keelfs.core.tree import clone_admission, clone_walk
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.errors import require_success
-from keelfs.metaserver.replica.writes import Done, Writes
+from keelfs.metaserver.replica.writes import Done, VolumeFrozen, Writes
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.raft.answers import settle
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
@@ -150,6 +150,22 @@ class Clones:
             await self._drop(key)
         self._cleared.set()
 
+    def give_up(self, volume: int) -> None:
+        """Cancel the clones of a volume that a move has frozen. Their clients send them again."""
+        for clone in [one for one in self._under_way.values() if one.volume == volume]:
+            clone.answer(VolumeFrozen())
+            del self._under_way[clone.key]
+            if clone.task is not None:
+                clone.task.cancel()
+
+    def clear_volume(self, volume: int) -> None:
+        """Like `clear`, for a volume that a move has thawed. The log has these operations before the steps of new clones."""
+        for key in [key for key, _ in self._txn.scan(keys.CLONE)]:
+            with contextlib.suppress(CorruptState):
+                if volumes.of_key(self._txn, key) == volume:
+                    op = ops.DropClone(keys.number_at(key), keys.number_at(key, 9))
+                    self._writes.submit(Item(0, 0, 0, op), None, lambda _: None, volume)
+
     def end(self) -> None:
         """Cancel all clones: the leadership is over."""
         for clone in self._under_way.values():
@@ -254,7 +270,7 @@ class Clones:
             try:
                 await self._writes.call(ops.DropClone(*key))
                 return
-            except (NotLeader, Stopped):
+            except (NotLeader, Stopped, VolumeFrozen):
                 return
             except ReplicationError as error:
                 _log.warning("an unfinished clone cannot be removed yet", reason=str(error))

@@ -49,8 +49,9 @@ class Orphans:
         return len(self._orphans)
 
     def load(self, inodes: Iterable[int]) -> None:
-        """Load the orphans from the state at the start."""
+        """Load the orphans from the state, at the start or after a volume has arrived. Call `end_grace` afterwards."""
         self._orphans.update(inodes)
+        self._grace = True
 
     def end_grace(self) -> None:
         """Start reaping: every session from before the start has reconnected or ended, so all open files are known."""
@@ -106,6 +107,7 @@ class Orphans:
                 volume = self._orphan_of(ino)
                 if not volume:  # already removed, as directories are
                     self._orphans.discard(ino)
+                    self._reaping.discard(ino)
                 elif not self._held(ino):  # otherwise it was opened again; `freed` brings it back
                     batch.setdefault(volume, []).append(ino)
                     self._reaping.add(ino)  # now: an open that is answered before the Reap is proposed would lose its file

@@ -9,8 +9,9 @@ import asyncio
 from typing import Final
 
 from keelfs.base.log import get_logger
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, volumes
 from keelfs.core import entry as ops
+from keelfs.core.cluster import moves
 from keelfs.core.context import load_known
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
@@ -36,12 +37,20 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
         while (pair := next(txn.scan(keys.BACKLOG, key), None)) is not None:
             key, value = pair
             try:
-                if await _step(txn, writes, leases, Ino(keys.number_at(key)), codec.decode_backlog(value)[0]):
+                if _is_here(txn, key) and await _step(
+                    txn, writes, leases, Ino(keys.number_at(key)), codec.decode_backlog(value)[0]
+                ):
                     pause_s = 0.0
             except (CorruptState, ReplicationError) as error:
                 _log.warning("charging the directories of a file is delayed", reason=str(error))
             await asyncio.sleep(PAUSE_S)
         await asyncio.sleep(pause_s)
+
+
+def _is_here(txn: ReadTxn, key: bytes) -> bool:
+    """False for a file of a moving volume. If its inode is missing without a move, the step reports the damage."""
+    volume = volumes.of_key(txn, key)
+    return not (moves.is_frozen(txn, volume) if volume else moves.incomplete(txn))
 
 
 async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, ino: Ino, after: int) -> bool:

@@ -14,7 +14,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import codec, footprint, keys, quarantine, reads
 from keelfs.core import entry as ops
-from keelfs.core.cluster import succession
+from keelfs.core.cluster import moves, succession
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
@@ -89,7 +89,9 @@ class Schedules:
     async def _expire_undo_snapshots(self) -> None:
         async for key, value in paced(Paged(self._txn).scan(keys.SNAPSHOT_NAME)):
             volume = keys.short_at(key, 1)
-            if not key.startswith(keys.snapshot_name(volume, keys.number_at(key, 5), schedule.UNDO.encode())):
+            if moves.is_frozen(self._txn, volume) or not key.startswith(
+                keys.snapshot_name(volume, keys.number_at(key, 5), schedule.UNDO.encode())
+            ):
                 continue
             try:
                 one = catalog.by_number(self._txn, volume, codec.decode_counter(value))
@@ -107,7 +109,7 @@ class Schedules:
 
     def _is_writable(self, volume: int) -> bool:
         txn = self._txn
-        if succession.fence(txn) is not None or txn.get(keys.volume(volume)) is None:
+        if succession.fence(txn) is not None or txn.get(keys.volume(volume)) is None or moves.is_frozen(txn, volume):
             return False
         return reads.volume(txn, volume).is_live and quarantine.find(txn, volume) is None
 

@@ -49,9 +49,12 @@ class Sweeper:
         open_files: OpenFiles,
         interval_s: float = INTERVAL_S,
         pace: Callable[[], Awaitable[None]] | None = None,
+        may_remove: Callable[[int], bool] = lambda volume: True,
     ) -> None:
         """`interval_s`: how often the trash is checked. `pace` returns when the store has room to spare: removing inodes is
-        faster than writing the changes to disk, and clients would have to wait for that."""
+        faster than writing the changes to disk, and clients would have to wait for that. `may_remove`: whether the
+        open files of a volume are known."""
+        self._may_remove = may_remove
         self._txn = txn
         self._writes = writes
         self._open_files = open_files
@@ -67,6 +70,7 @@ class Sweeper:
     def allow(self) -> None:
         """Allow sweeping: all open files are known."""
         self._allowed.set()
+        self._wake.set()
 
     @property
     def handlers(self) -> Handlers:
@@ -108,7 +112,9 @@ class Sweeper:
     async def _evict(self, account: bytes, volume: int) -> bool:
         """Evict some entries, if the account has too many. Returns whether to look at it again."""
         txn, open_files = self._txn, self._open_files
-        if txn.get(keys.ledger(volume)) is None or not (victims := self._evictions.victims(account, volume)):
+        if not self._may_remove(volume) or txn.get(keys.ledger(volume)) is None:
+            return False
+        if not (victims := self._evictions.victims(account, volume)):
             return False
         if not reads.volume(txn, volume).is_live or quarantine.find(txn, volume) is not None:
             return False
@@ -152,10 +158,12 @@ class Sweeper:
 
     async def _sweep(self, volume: int) -> None:
         removed = 0
-        while sweep.has_work(self._txn, volume, self._writes.now_ns):
+        while self._may_remove(volume) and sweep.has_work(self._txn, volume, self._writes.now_ns):
             self._volume = volume
             if self._pace is not None:
                 await self._pace()
+            if not self._may_remove(volume):
+                break
             held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)
             step = ops.Sweep(volume, STEP, held or (), since, held is None)
             result = await self._writes.call(step)

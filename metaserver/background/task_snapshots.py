@@ -15,6 +15,7 @@ from typing import Final
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys
+from keelfs.core.cluster import moves
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Ino
 from keelfs.core.paging import Paged
@@ -65,6 +66,8 @@ class TaskSnapshots:
         async for _, value in paced(Paged(self._txn).scan(keys.SNAPSHOT)):
             with contextlib.suppress(CorruptState, ReplicationError):  # the next round tries again
                 one = catalog.decode(value)
+                if moves.is_frozen(self._txn, one.volume):
+                    continue
                 if one.scope is Scope.TASK and one.name not in self._in_use and not catalog.is_deleted(self._txn, one):
                     await self._writes.call(_deletion(one))
 

@@ -9,19 +9,22 @@ Moves of files are not stored, because there may be as many as operations.
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState
 from keelfs.core.model import Session
 from keelfs.protos import changelog_pb2
 
 FACTS_MAX: Final = 200_000
 
-_NOTED: Final = frozenset({ops.RmDir, ops.RemoveTree, ops.Rename, ops.OpenSession, ops.CloseSession})
+_NOTED: Final = frozenset({ops.RmDir, ops.RemoveTree, ops.Rename, ops.OpenSession, ops.CloseSession, ops.ReceiveVolume})
 
 
 class Move(NamedTuple):
@@ -89,6 +92,12 @@ class PathHistory:
         match op:
             case ops.OpenSession():
                 self._open[result.first] = Who(op.volume, op.client, op.identity)
+            case ops.ReceiveVolume():
+                for key, value in zip(op.keys, op.values, strict=False):
+                    if key[:1] == keys.SESSION:
+                        with contextlib.suppress(CorruptState):  # the target does not check a batch that it has already
+                            one = codec.decode_session(keys.number_at(key), value, 0)
+                            self._open[one.session] = Who(one.volume, one.client, one.identity)
             case ops.CloseSession():
                 who = self._open.pop(op.session, None)
                 if who is not None:

@@ -67,8 +67,7 @@ class ObjectRequests:
         return self._objects_of(volume)
 
     def _objects_of(self, volume: Volume) -> VolumeObjects:
-        source = mirror.find(self._txn)
-        cluster = source.cluster if source is not None else self._resources.cluster_id()
+        cluster = mirror.owner_of(self._txn, volume.id, self._resources.cluster_id())
         stores = buckets.required(self._resources.config.buckets)
         return stores.of_volume(volume.name, mirror.settings_for_mount(self._txn, volume), cluster)
 

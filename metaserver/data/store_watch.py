@@ -19,7 +19,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
-from keelfs.core.cluster import succession
+from keelfs.core.cluster import moves, succession
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -83,7 +83,7 @@ class StoreWatch:
 
     def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
         """A mount has found this foreign record; an empty one withdraws its report."""
-        owner = self._stranger(record) if record.cluster else ""
+        owner = self._stranger(record, session.volume) if record.cluster else ""
         if not owner:
             self.drop_session(session.id)
             return
@@ -117,9 +117,10 @@ class StoreWatch:
         """Look again after each change, because a claim may have crossed it."""
         try:
             while (volume := reads.volume(self._txn, number)).is_live:
-                found = await buckets.of_volume(volume.name, volume.settings_json, self._resources.cluster_id()).owners()
+                cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
+                found = await buckets.of_volume(volume.name, volume.settings_json, cluster).owners()
                 (self._confirmed.add if found else self._confirmed.discard)(number)
-                owner = next(filter(None, (self._stranger(one) for one in found if one is not None)), "")
+                owner = next(filter(None, (self._stranger(one, number) for one in found if one is not None)), "")
                 if not found or owner == store_lost(reads.volume(self._txn, number).settings_json):
                     return
                 if (await writes.call(ops.SetVolume(number, json.dumps({"store_lost": owner})))).errno:
@@ -129,19 +130,23 @@ class StoreWatch:
             if self._txn.get(keys.volume(number)) is None:
                 self._lost.pop(number, None)
 
-    def _stranger(self, record: pb.StoreOwner) -> str:
+    def _stranger(self, record: pb.StoreOwner, volume: int) -> str:
         """The owner in a foreign record, for messages. Empty if it is the source that this cluster has replaced, and
         the record is from before that: `keelfs mirror promote` has not claimed the objects yet."""
         turn = succession.predecessor(self._txn)
-        is_former = turn is not None and (turn.cluster, turn.own) == (record.cluster, self._resources.cluster_id())
+        is_promoted = turn is not None and turn.own == self._resources.cluster_id()
+        is_former = is_promoted and turn is not None and moves.owner_id(self._txn, volume, turn.cluster) == record.cluster
         if is_former and record.next_slice < numbers.counter(self._txn, keys.NEXT_SLICE):
             return ""
         return f"volume {record.name[:_ID_MAX]!r} of cluster {record.cluster[:_ID_MAX]!r}"
 
     def _on_volume_set(self, item: Item, _: Result) -> None:
         assert isinstance(item.op, ops.SetVolume)
+        self.reload(item.op.volume)
+
+    def reload(self, volume: int) -> None:
         with contextlib.suppress(FsError, CorruptState):
-            self._follow(reads.volume(self._txn, item.op.volume))
+            self._follow(reads.volume(self._txn, volume))
 
     def _follow(self, volume: Volume) -> None:
         if owner := store_lost(volume.settings_json):

@@ -6,4 +6,5 @@ calls.py       calls to another group's leader
 catalog.py     what every leader does about the catalog
 original.py    the first group's leader: answers polls, and places new volumes
 copy.py        another group's leader: polls, and logs the changes
+departure.py   the source's leader takes a volume through its move
 """

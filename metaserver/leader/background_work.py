@@ -9,6 +9,7 @@ from functools import cache, partial
 from typing import Final
 
 from keelfs.core import machine, quarantine, reads, volumes
+from keelfs.core.cluster import moves
 from keelfs.core.entry import Reap
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.reads import Doomed
@@ -35,6 +36,7 @@ from keelfs.raft.errors import ReplicationError
 _DELETES_INTERVAL_S: Final = 2.0
 #: An idle cluster logs an entry this often. A restart loses the steady time since the last entry.
 _IDLE_ENTRY_S: Final = 600.0
+_NEVER: Final = (1 << 63) - 1
 
 
 class BackgroundWork:
@@ -57,8 +59,11 @@ class BackgroundWork:
         self._leases = leases
         self._stores = stores
         self._owns_data = owns_data
+        self._in_grace: set[int] = set()  # volumes that have arrived, and whose open files are not known yet
         self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
-        self.sweeper: Final = Sweeper(store, writes, tables.open_files, pace=resources.pressure.wait_for_capacity)
+        self.sweeper: Final = Sweeper(
+            store, writes, tables.open_files, pace=resources.pressure.wait_for_capacity, may_remove=self._may_remove
+        )
         self.deletes: Final = Deletes(
             self._to_delete,
             resources.clock,
@@ -90,8 +95,20 @@ class BackgroundWork:
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)
 
+    def begin_grace(self, volume: int) -> None:
+        """This leader takes a volume over, as it does all at its start. Call this before its sessions are loaded."""
+        self._in_grace.add(volume)
+        self.clones.clear_volume(volume)
+
+    def _may_remove(self, volume: int) -> bool:
+        """Whether a move still lets this leader know the volume's open files."""
+        return volume not in self._in_grace and not moves.is_frozen(self._resources.store, volume)
+
     def end_grace(self) -> None:
         """Allow removing inodes: all earlier sessions have reported their open files, or have ended."""
+        if self._in_grace:
+            self._in_grace.clear()
+            self.orphans.load(reads.orphans(self._resources.store))
         self.orphans.end_grace()
         self.sweeper.allow()
 
@@ -109,20 +126,24 @@ class BackgroundWork:
 
     def _orphan_of(self, ino: int) -> int:
         """The volume of an orphaned inode. Returns 0 if the inode has a name, is gone, or cannot be reaped before a repair;
-        another leadership begins after the repair."""
+        another leadership begins after the repair. Also 0 while a move prevents it; `end_grace` loads the orphans again."""
         store = self._resources.store
         try:
             inode = reads.getattr(store, ino)
         except (FsError, CorruptState):
             return volumes.CLUSTER
-        return volumes.CLUSTER if inode.nlink or quarantine.find(store, inode.volume) is not None else inode.volume
+        is_kept = inode.nlink or quarantine.find(store, inode.volume) is not None or not self._may_remove(inode.volume)
+        return volumes.CLUSTER if is_kept else inode.volume
 
     def _to_delete(self, after: int) -> Iterator[Doomed]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
-        store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source."""
+        store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source.
+        The slices of a moving volume are never due, but count against the limits of a scan."""
         if not self._owns_data():
             return iter(())
         store = self._resources.store
         held = {volume for volume, _ in quarantine.all_quarantines(store)}
         is_barred = cache(self._stores.why_barred)
-        return (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))
+        is_moving = cache(lambda volume: not moves.may_delete(store, volume))
+        found = (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))
+        return (one._replace(queued_ns=_NEVER) if is_moving(one.volume) else one for one in found)

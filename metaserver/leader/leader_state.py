@@ -19,6 +19,7 @@ from keelfs.metaserver.background import snapshot_space, space
 from keelfs.metaserver.groups.catalog import Catalog
 from keelfs.metaserver.groups.copy import Copy
 from keelfs.metaserver.groups.original import Original
+from keelfs.metaserver.leader.moving import Moving
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.replica.observers import Observers
@@ -66,6 +67,7 @@ class LeaderState(ServingState):
         self.catalog: Final[Catalog] = (
             Original(resources, self.writes) if config.group == FIRST else Copy(resources, self.writes, self._is_shown)
         )
+        self.moving: Final = Moving(resources, self, self._tasks, self.catalog.calls)
 
     async def _is_shown(self) -> None:
         if self.downlinks is not None:
@@ -113,8 +115,10 @@ class LeaderState(ServingState):
             self.tables.reservations,
             self.tables.interest,
             self.catalog,
+            self.moving,
             each_entry=each_entry,
             on_costly=self.streams.on_costly,
+            on_written=self.moving.written,
         )
 
     # --- lifecycle ---
@@ -132,6 +136,7 @@ class LeaderState(ServingState):
             self.stores.load()
             self.background.start_writers(tasks, self._objects)
             tasks.start("catalog", self.catalog.run)
+            self.moving.start()
         self.mirroring.start(tasks)
         self.background.start(tasks)
         super().begin()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from keelfs.core.cluster import mirror
+from keelfs.core.entry import Item, ReceiveVolume, Result
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
 from keelfs.metaserver.proxy.shared_leases import SharedLeases
 from keelfs.metaserver.proxy.uplink import CurrentLink
-from keelfs.metaserver.replica.observers import Observer
+from keelfs.metaserver.replica.observers import Handlers, Observer
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.raft.api import ClusterControl
@@ -18,7 +19,8 @@ class ProxyState(ServingState):
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         super().__init__(resources, None)
-        tables, link = self.tables, CurrentLink()
+        self._link = link = CurrentLink()
+        tables = self.tables
         self._proxied = ProxiedSessions(
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
@@ -32,7 +34,16 @@ class ProxyState(ServingState):
 
     @property
     def observers(self) -> tuple[Observer, ...]:
-        return self.tables.permits, self.streams, self.tables.interest
+        return self.tables.permits, self.streams, self.tables.interest, self
+
+    @property
+    def handlers(self) -> Handlers:
+        return {ReceiveVolume: self._on_received}
+
+    def _on_received(self, _: Item, result: Result) -> None:
+        """A volume that comes back may have got exclusive leases elsewhere, which have not ended the shared ones here."""
+        if result.first and (uplink := self._link.get()) is not None:
+            uplink.shared.clear()
 
     def begin(self) -> None:
         super().begin()

@@ -92,6 +92,8 @@ class Copying:
             elif isinstance(op, ops.FinishLoad | ops.Repair) or (isinstance(op, ops.SetVolume) and op.moves_data):
                 # A volume is not read until it is loaded. After a move the data has to be copied from another store.
                 self._forget()
+            elif isinstance(op, ops.ReceiveVolume) and result.first:  # the volume has arrived from another Raft group
+                self._forget()
             elif chosen.directories(at.store.only):
                 for ino in _brought(wanted, op, result):
                     self._bring(wanted, ino)

@@ -175,6 +175,8 @@ class Applier:
             return self._prefetch(work)
         except DETERMINISTIC:
             results = self._contain(entry)
+        if self.observers is not None:
+            self.observers.on_written(entry, store.writes)
         store.mark_applied(index)
         self.last_wall_ns = entry.wall_ns
         if changelog is not None:

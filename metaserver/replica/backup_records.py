@@ -122,7 +122,7 @@ class _Walk:
         between.update(takewhile(lambda number: number <= last, (keys.number_at(key, 5) for key, _ in deleted)))
         for number in sorted(between, reverse=True):
             for kind in _DUMPED:
-                for noted, _ in txn.scan(keys.changed(number, bytes([kind]))):
+                for noted in history.changes(txn, base.volume, keys.changed(number, bytes([kind]))):
                     key = noted[len(keys.changes(number)) :]
                     found = history.find_version(txn, key, base.number)
                     if found is not None and found[0] == keys.version(key, number):

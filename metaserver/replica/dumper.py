@@ -40,7 +40,7 @@ def dump(
     if number:
         if (snapshot := catalog.by_number(store, volume.id, number)) is None:
             raise ValueError("its snapshot was deleted before it began; try again")
-        txn, index = Paged(SnapshotView(store, snapshot)), snapshot.version - succession.versions_ahead(store)
+        txn, index = Paged(SnapshotView(store, snapshot)), max(snapshot.version - succession.versions_ahead(store), 0)
         if snapshot.directory != top:
             top, rest = Ino(snapshot.directory), b""
     root = reads.resolve(txn, top, rest)

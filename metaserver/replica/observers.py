@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from keelfs.core.entry import Item, MirrorRecord, Op, Result
+from keelfs.core.entry import Entry, Item, MirrorRecord, Op, Result
 
 #: Gets a successful operation, with its sender, and its result.
 Handler = Callable[[Item, Result], None]
@@ -36,8 +36,11 @@ class Observers:
         *observers: Observer,
         each_entry: Sequence[EntryObserver] = (),
         on_costly: Callable[[Sequence[Item], Mapping[int, float]], None] = lambda items, costs: None,
+        on_written: Callable[[Entry, Sequence[bytes]], None] = lambda entry, writes: None,
     ) -> None:
-        """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position."""
+        """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position. `on_written` gets an entry
+        and its writes (core/chain.py), before the handlers run."""
+        self.on_written = on_written
         self.on_costly = on_costly
         self.on_replaced: Callable[[], None] = lambda: None  # a state image was installed, so they have missed entries
         self._handlers: dict[type[Op], tuple[Handler, ...]] = {}

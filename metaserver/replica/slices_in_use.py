@@ -20,11 +20,10 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.core import codec, keys, quarantine
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import mirror, moves
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Inode
 from keelfs.core.numbers import counter
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import history
@@ -57,6 +56,7 @@ def pieces(
     if at is not None:
         piece.source_index, piece.source_ns = at.index, at.now_ns
     wanted = Chosen(view, at.store.only if at is not None and at.store is not None else ())
+    away = moves.incomplete(view)
     ino = volume = items = 0
     for key, value in _owners(view) if owners is None else owners:
         items += 1
@@ -67,8 +67,7 @@ def pieces(
             if copies:
                 if keys.number_at(key) != ino:
                     ino = keys.number_at(key)
-                    inode = _inode(view, ino, wanted)
-                    volume = inode.volume if wanted.has(inode) else 0
+                    volume = _volume(view, ino, wanted, away)
                 piece.sizes.append(size)
                 piece.volumes.append(volume)
         if items >= PIECE_ITEMS:
@@ -100,12 +99,13 @@ def moving_on(store: LmdbStore, written: Path) -> Iterator[Pair]:
     yield from spool.read(written)
 
 
-def _inode(view: ReadTxn, ino: int, wanted: Chosen) -> Inode:
+def _volume(view: ReadTxn, ino: int, wanted: Chosen, away: list[int]) -> int:
+    """0 if the file's data is not copied. `away`: the volumes that have only a part of their keys here."""
     value = view.get(keys.inode(ino))
     inode = wanted.saved_inode(ino) if value is None else codec.decode_inode(ino, value)
-    if inode is None:
+    if inode is None and not away:
         raise CorruptState(f"inode {ino} has chunks and is not there")
-    return inode
+    return inode.volume if inode is not None and inode.volume not in away and wanted.has(inode) else 0
 
 
 def _require_no_quarantine(view: ReadTxn) -> None:

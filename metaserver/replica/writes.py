@@ -63,6 +63,13 @@ _LONG_WALKS_S: Final = 0.001
 _SHARED_LOOK_S: Final = 0.02
 
 
+class VolumeFrozen(ReplicationError):
+    """The operation had no effect, because its volume is moving to another Raft group. Send it again, here or there."""
+
+    def __init__(self) -> None:
+        super().__init__(machine.FROZEN.detail)
+
+
 class _Waiting(NamedTuple):
     item: Item
     request: bytes | None
@@ -77,6 +84,8 @@ def _size(waiting: _Waiting) -> int:
         return len(request)
     if type(op) is ops.GrowClone:
         return clone_walk.logged_bytes(op.pieces, op.inline)
+    if type(op) is ops.ReceiveVolume:
+        return sum(map(len, chain(op.keys, op.values, op.deleted)))
     return len(op.encoded) if type(op) is ops.LoadNodes else 64
 
 
@@ -415,7 +424,7 @@ class Writes:
             self._return_shared(index, self._clock() + self._shared_s)
             return
         for waiting, result in zip(batch, results, strict=True):
-            waiting.done(result)
+            waiting.done(VolumeFrozen() if result is machine.FROZEN else result)
 
     def _return_shared(self, index: int, until_s: float) -> None:
         """Return the results at `index` when a majority is known to have the same state, or after the time-out."""

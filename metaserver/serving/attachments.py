@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Grant, Role, components
+from keelfs.core.cluster import moves
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
@@ -26,7 +27,7 @@ from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.serving import open_claims, recorded_paths
 from keelfs.metaserver.session import session_limits
 from keelfs.metaserver.session.budgets import Budgets
-from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.endings import FROZEN, Ending
 from keelfs.metaserver.session.forwarding import Forwarded, Forwarding
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.permits import CHANGED, Permits, denied
@@ -221,6 +222,8 @@ class Attachments:
 
     def _volume(self, name: str) -> Volume:
         detail = f"there is no volume {name[:80]!r} here"
+        if moves.by_name(self.txn, name).is_frozen:
+            raise AttachRefused(FROZEN)
         try:
             volume = reads.volume_by_name(self.txn, name)
         except FsError as error:

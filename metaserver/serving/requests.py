@@ -32,7 +32,7 @@ from keelfs.metaserver.serving.cold_requests import READS, ColdRequests
 from keelfs.metaserver.serving.queries import QUERIES, Queries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import changes_data
-from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
+from keelfs.metaserver.session.endings import FROZEN, UNACKNOWLEDGED, Ending
 from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open
 from keelfs.metaserver.session.sessions import LiveSession
@@ -323,6 +323,8 @@ class Requests:
     def _read(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
         if error is not None and not isinstance(error, SourceAway):
             stream.end(self._streams.ending_of(error))
+            return
+        if stream.ending is FROZEN:  # the leader has forgotten the leases that these reads may have to wait for
             return
         may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(waiting)

@@ -26,7 +26,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster import formats, mirror
-from keelfs.core.entry import AddGrant, CloseSession, Item, Result, RevokeGrant, SetLock, SetVolume
+from keelfs.core.entry import AddGrant, CloseSession, Item, LeaveVolume, Result, RevokeGrant, SetLock, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.metaserver.access.caller import Caller
@@ -35,7 +35,7 @@ from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.read_barrier import NoQuorum
-from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.replica.writes import VolumeFrozen, Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import open_claims
 from keelfs.metaserver.serving.attachments import Attachments
@@ -46,7 +46,7 @@ from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.serving.requests import WAITING_BYTES, Requests
 from keelfs.metaserver.session import stalls
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.endings import DETACHED, FAILED, FENCED, GONE, MOVED, STOPPING, Ending, broken
+from keelfs.metaserver.session.endings import DETACHED, FAILED, FENCED, FROZEN, GONE, MOVED, STOPPING, Ending, broken
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.permits import REVIEW_S
@@ -119,6 +119,8 @@ class SessionStreams:
         self._tasks = BackgroundTasks()
         self._closed: Ending | None = None
         self._told_addresses, self._told_sessions = tuple(resources.addresses()), 0
+        self._freezes = 0  # counts when moves freeze or thaw volumes, because an attach that waits must notice that
+        self._frozen_at: dict[int, int] = {}  # the count, by volume
         self._cluster_sessions = 0  # as of the last attach
 
     def __len__(self) -> int:
@@ -164,7 +166,8 @@ class SessionStreams:
     def handlers(self) -> Handlers:
         opening = {kind: self._on_opened for kind, operation in machine.OPS.items() if operation.opens}
         granting = dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed)
-        return {**opening, **granting, SetLock: self._on_unlocked, CloseSession: self._on_unlocked, SetVolume: self._on_moved}
+        unlocking = dict.fromkeys((SetLock, CloseSession), self._on_unlocked)
+        return {**opening, **granting, **unlocking, SetVolume: self._on_moved, LeaveVolume: self._on_leaving}
 
     def _on_opened(self, item: Item, result: Result) -> None:
         """Record a created file as open in its session."""
@@ -186,6 +189,15 @@ class SessionStreams:
         if isinstance(item.op, SetVolume) and (item.op.moves_data or item.op.changes_rules):
             for stream in [one for one in self._streams if one.volume == item.op.volume]:
                 stream.end(MOVED)
+
+    def _on_leaving(self, item: Item, result: Result) -> None:
+        """End the streams of a volume that a move has frozen."""
+        assert isinstance(item.op, LeaveVolume)
+        if result.first:
+            self._freezes += 1
+            self._frozen_at[item.op.volume] = self._freezes
+            for stream in [one for one in self._streams if one.volume == item.op.volume]:
+                stream.end(FROZEN)
 
     def _on_grant_changed(self, item: Item, _: Result) -> None:
         """Apply a new or revoked grant before the administrator gets the answer."""
@@ -234,6 +246,8 @@ class SessionStreams:
             return self._closed
         if isinstance(error, NotLeader) or type(error) is OutcomeUnknown:  # the latter when this node has just lost the lead
             return Ending(End.UNAVAILABLE, "not-leader", str(error))
+        if isinstance(error, VolumeFrozen):
+            return FROZEN
         if isinstance(error, NoQuorum):
             return Ending(End.UNAVAILABLE, "no-quorum", str(error))
         if isinstance(error, Stopped):
@@ -247,6 +261,7 @@ class SessionStreams:
     ) -> tuple[LiveSession, Stream] | Ending:
         """Attach a client with its first frame. Returns the session and its new stream, in which `attached` is already queued,
         or the reason for a refusal. `watcher_of`: for a client of a proxy, the proxy's watcher in a volume."""
+        freezes = self._freezes
         try:
             if (refusal := self._closed) is not None:
                 return refusal
@@ -254,6 +269,10 @@ class SessionStreams:
             session, volume, permit, forwarded = await self._attachments.attach(len(raw), frame, caller)
             if (refusal := self._closed) is not None:
                 return refusal
+            if self._frozen_at.get(volume.id, 0) > freezes:
+                if forwarded is not None and self._forwarded_sessions is not None:
+                    self._forwarded_sessions.left(forwarded)
+                return FROZEN
             stream = self._new_stream(frame.attach, session, permit, forwarded)
             stream.watcher = watcher_of(session.volume) if watcher_of is not None else None
             session.is_transient = frame.attach.transient
@@ -262,7 +281,7 @@ class SessionStreams:
         except wire.FrameError as error:
             return broken(str(error))
         except AttachRefused as refused:
-            return refused.ending
+            return refused.ending if self._freezes == freezes else FROZEN  # a mount must not take its session for lost
         except ReplicationError as error:
             return self.ending_of(error)
         except CorruptState as damage:
@@ -481,8 +500,7 @@ class SessionStreams:
         stream.lease_ends_s = self._resources.clock() + session.lease_s
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
-        source = mirror.find(self._txn)
-        attached.cluster = source.cluster if source is not None else self._resources.cluster_id()
+        attached.cluster = mirror.owner_of(self._txn, volume.id, self._resources.cluster_id())
         attached.addresses.extend(self._resources.addresses())
         attached.sessions = len(self._sessions)
         attached.limited = self._reservations.limited(volume.id)

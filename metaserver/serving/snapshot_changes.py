@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
-from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots import catalog, history, namespace
 from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
@@ -67,7 +67,7 @@ def _steps(txn: ReadTxn, view: SnapshotView, start: _Position) -> Iterator[tuple
         begin = start if number == start.number else _Position(number)
         if not number or catalog.known(txn, one.volume, number).directory == one.directory:
             prefix = keys.changed(number or keys.vague(one.volume), keys.INODE)
-            for key, _ in txn.scan(prefix, prefix + (begin.ino - 1).to_bytes(8) if begin.ino else b""):
+            for key in history.changes(txn, one.volume, prefix, prefix + (begin.ino - 1).to_bytes(8) if begin.ino else b""):
                 ino = keys.number_at(key, len(prefix))
                 inode = view.inode(ino)
                 if inode is not None and ancestors.has_links(inode):

@@ -75,7 +75,7 @@ def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, after: bytes, 
         account = codec.decode_account(value)
         info.size, info.files, info.directories = account.bytes, account.files, account.dirs
     info.kept_bytes, info.kept_inodes = catalog.space(txn, one.volume, one.number)
-    dropped, info.frees_next, work = removal.would_drop(txn, one.number, after[:_KEY_MAX], limit)
+    dropped, info.frees_next, work = removal.would_drop(txn, one.volume, one.number, after[:_KEY_MAX], limit)
     for held, count in dropped.items():
         if count >= (owners := slices.further_owners(txn, held.slice) + 1):
             info.frees += held.size

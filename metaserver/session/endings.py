@@ -39,6 +39,7 @@ STOPPING: Final = Ending(End.UNAVAILABLE, "stopping", "the server is stopping; r
 FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
 GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
 MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
+FROZEN: Final = Ending(End.UNAVAILABLE, "moving", "the volume is moving to another Raft group; resume the session")
 UNHEARD: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
 OVERWATCHED: Final = Ending(End.UNAVAILABLE, "failed", "the client has cached too many directories; resume the session")
 UNACKNOWLEDGED: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge its results; resume the session")

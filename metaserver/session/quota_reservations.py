@@ -107,6 +107,13 @@ class Reservations:
         if not self._has_capacity(volume, inodes=True):
             self.unlimited.add(volume)
 
+    def forget_limits(self, volume: int) -> None:
+        """The volume may have got limits in another Raft group."""
+        self.changes += 1
+        self._limited.pop(volume, None)
+        self.unlimited.discard(volume)
+        self.owners_unlimited.discard(volume)
+
     # --- requests of sessions ---
 
     def reserve(self, session: int, inode: Inode, least: int, wanted: int) -> tuple[int, int]:

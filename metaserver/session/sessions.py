@@ -147,7 +147,7 @@ class Sessions:
         on_all_back: Callable[[], None] = lambda: None,
     ) -> None:
         """`is_needed`: whether the client would lose anything if the session were closed. `on_woken`: a dormant session is
-        open again. `on_all_back` is called once, when every session from before this leadership has reconnected or ended."""
+        open again. `on_all_back` is called when every loaded session has reconnected or ended."""
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
@@ -168,7 +168,7 @@ class Sessions:
         self.dormant: Final = DormantSessions(clock)
 
     def load(self, records: Iterable[Session]) -> None:
-        """Load the sessions from the state at the start of a leadership."""
+        """Load sessions from the state: all at the start of a leadership, or those of a volume that has arrived."""
         now = self._clock()
         for record in records:
             if record.dormant:
@@ -176,9 +176,16 @@ class Sessions:
                 continue
             self._live[record.session] = LiveSession(record, now, awaited=True)
             self._by_secret[lease_period.random_part(record.secret)] = record.session
-        self._awaited = len(self._live)
+            self._awaited += 1
         if not self._awaited:
             self._on_all_back()
+
+    def unload(self, numbers: Iterable[int]) -> None:
+        """Forget sessions without closing them, because their volume is leaving."""
+        for number in numbers:
+            self.dormant.remove(number)
+            if (session := self._live.get(number)) is not None:
+                self._remove(session)
 
     def __iter__(self) -> Iterator[LiveSession]:
         return iter(self._live.values())
@@ -484,17 +491,20 @@ class Sessions:
         return session.heard_s < now_s - ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
-        self._live.pop(session.id, None)
-        self._proxied.discard(session.id)
-        self._by_secret.pop(lease_period.random_part(session.secret), None)
         if session.stream is not None:
             if expired:
                 session.stream.notify(Notification(session_expired=SessionExpired(reason=EXPIRED.detail)))
             session.stream.end(EXPIRED if expired else DETACHED)
-            session.stream = None
+        self._remove(session)
+        _log.info("session expired" if expired else "session closed", session=session.id, client=session.client)
+
+    def _remove(self, session: LiveSession) -> None:
+        self._live.pop(session.id, None)
+        self._proxied.discard(session.id)
+        self._by_secret.pop(lease_period.random_part(session.secret), None)
+        session.stream = None
         self._on_closed(session)
         self._is_back(session)
-        _log.info("session expired" if expired else "session closed", session=session.id, client=session.client)
 
     def _is_back(self, session: LiveSession) -> None:
         if session.awaited:

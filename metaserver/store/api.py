@@ -6,7 +6,7 @@ without the log.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from keelfs.core.chain import DIGEST_BYTES
@@ -58,6 +58,10 @@ class Store(WriteTxn, Protocol):
 
         Writes that are not marked do not become durable: they belong to an entry that could not be applied completely.
         """
+
+    @property
+    def writes(self) -> Sequence[bytes]:
+        """The writes since the last `mark_applied`, as chain.py lists them. Do not keep them."""
 
     def take_back(self) -> list[bytes]:
         """Undo the writes since the last `mark_applied`, and return them as chain.py lists them. Ends open scans."""

@@ -160,6 +160,10 @@ class LayeredStore:
         hot.settle()
         self._index_applied = index
 
+    @property
+    def writes(self) -> Sequence[bytes]:
+        return self._hot.trace
+
     def take_back(self) -> list[bytes]:
         writes = self._hot.trace.copy()
         self._hot.take_back()

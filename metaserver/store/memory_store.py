@@ -74,6 +74,10 @@ class MemoryStore:
         self._settle()
         self._index_applied = index
 
+    @property
+    def writes(self) -> Sequence[bytes]:
+        return self._trace
+
     def take_back(self) -> list[bytes]:
         writes = self._trace.copy()
         for key, value in reversed(self._replaced):

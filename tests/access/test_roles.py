@@ -50,6 +50,8 @@ EXPECTED = {
     "Admin.SetGroup": ("", {"number": 99}),
     "Admin.ReadCatalog": ("", {"group": 2}),
     "Admin.SetPlace": ("", {"name": "vol", "group": 2}),
+    "Admin.MoveVolume": ("", VOL),
+    "Admin.MoveStep": ("", {"group": 2}),
     "Admin.Dump": ("", VOL),
     "Admin.RunBackup": ("operator", VOL),
     "Admin.BackupSnapshots": ("", VOL),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from keelfs.base.exit_codes import FsckExitCode
@@ -58,6 +58,11 @@ class Findings:
         self.counts[number] += 1
         if self.counts[number] <= SHOWN_MAX:
             self.found.append(Finding(number, text, tuple(paths)))
+
+    def extend(self, other: Findings) -> None:
+        """Add the findings of another Raft group. `index` stays that of the first."""
+        for name in {one.name for one in fields(self)} - {"index"}:
+            setattr(self, name, getattr(self, name) + getattr(other, name))
 
     @property
     def exit_code(self) -> FsckExitCode:

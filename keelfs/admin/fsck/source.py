@@ -21,7 +21,8 @@ from keelfs.admin.node.state_comparison import compare
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
-from keelfs.core import keys, machine, quarantine
+from keelfs.core import keys, machine, quarantine, reads
+from keelfs.core.cluster import moves
 from keelfs.core.data import extents
 from keelfs.core.entry import Repair
 from keelfs.core.model import KeyChange
@@ -92,6 +93,7 @@ class LiveCluster:
         self._client = client
         self._connect = connect
         self._compared = False
+        self._volumes: set[int] = set()  # of the last view
 
     @contextlib.contextmanager
     def view(self, progress: Progress) -> Iterator[View]:
@@ -100,6 +102,7 @@ class LiveCluster:
             with explained(directory):
                 store = LmdbStore.open(directory / STATE_NAME, create=False, readahead=True)
             with contextlib.closing(store):
+                self._volumes = {one.id for one in reads.volumes(store)}
                 yield View(store, index)
 
     def _copy(self, directory: Path, progress: Progress) -> int:
@@ -114,6 +117,8 @@ class LiveCluster:
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         """Reads only the extents, from a new state image of the leader, which is at least as new as any other node."""
         with self._leader() as client, LiveCluster(client, self._connect).view(progress) as view:
+            if {one for one, move in moves.all_moves(view.txn) if move.is_away} & self._volumes:
+                raise ClientError("a volume has moved to another Raft group during the check; repeat the command")
             pairs = (pair for prefix in (keys.CHUNK, keys.VERSION) for pair in view.txn.scan(prefix))
             chunks = filter(None, (history.chunk_of(*pair) for pair in pairs))
             return {one.slice for chunk in chunks for one in extents.slices(chunk) if one.slice in slices}

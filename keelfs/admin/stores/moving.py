@@ -16,6 +16,7 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 from keelfs.admin.stores import mirror_store, store_owner
@@ -53,13 +54,14 @@ def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *
         if not settings.previous_store and not _begin(client, volume, url, say):
             return
         old = settings.previous_store or settings.store_url
+        copy = partial(_copy, name=name, old=old)
         say(f"volume {name} now writes to {url}; copying its data from {old}")
-        _copy(client, name, old)
-        _wait_for_mounts(client, name)
+        _in_group(client, name, copy)
+        _in_group(client, name, partial(_wait_for_mounts, name=name))
         time.sleep(settle_s)
-        _copy(client, name, old)
+        _in_group(client, name, copy)
         client.set_volume(name, json.dumps({"far_store": ""}))
-        _copy(client, name, old)  # what a mount committed meanwhile
+        _in_group(client, name, copy)  # what a mount committed meanwhile
         _withdraw(volume, old)
     prefixes = ", ".join(f"{prefix}/" for prefix in (settings.prefix or name, f"_backups/{settings.prefix or name}"))
     say(f"all data of volume {name} is in {url}. {old} keeps its objects; those below {prefixes} are no longer used")
@@ -92,6 +94,14 @@ def _require_free(store: ObjectStore, volume: admin_pb2.Volume, url: str) -> Non
             raise ClientError(
                 f"{url} holds objects below {prefix}/ that are not this volume's. Choose another bucket, prefix or directory"
             )
+
+
+def _in_group(client: AdminClient, name: str, work: Callable[[AdminClient], None]) -> None:
+    """Do the work at the volume's Raft group. Repeat it if the volume has left meanwhile, because it has missed files then."""
+    before, moves = -1, client.volume(name).moves
+    while moves != before:
+        work(client.of_volume(name))
+        before, moves = moves, client.volume(name).moves
 
 
 def _copy(client: AdminClient, name: str, old: str) -> None:

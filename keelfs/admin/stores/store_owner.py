@@ -13,6 +13,7 @@ So a restore after a total loss needs no extra steps, and a running cluster does
 from __future__ import annotations
 
 import enum
+import errno
 import json
 import socket
 import time
@@ -72,6 +73,7 @@ _SILENT: Final = _Finding(
 def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, effort: Effort = Effort.BY_ITSELF) -> None:
     """Record this volume as the owner of its objects, unless it is already. Raises ClientError when they belong to another
     volume, and ObjectStoreError."""
+    client = client.of_volume(volume.name) if volume.group else client
     if client.mirror_status().mirrors:
         raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
     owner = _record(client, volume)
@@ -114,7 +116,8 @@ def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection
             )
     for prefix in prefixes:
         found = ownership.read(store, prefix)
-        if found is not None and found.cluster != cluster:
+        # A volume that is moving between Raft groups may be in no list.
+        if found is not None and (found.cluster != cluster or (found.name != name and client.groups())):
             _require_gone(found, prefix, store, effort)
 
 
@@ -137,7 +140,7 @@ def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
 def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:
     members = client.members()
     return Owner(
-        cluster=members.cluster_id,
+        cluster=volume.owner or members.cluster_id,
         volume=VolumeSettings.parse(volume.settings_json).uuid,
         name=volume.name,
         admins=",".join(member.admin for member in members.members),
@@ -196,19 +199,34 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
     is_there = False
     try:
         with admin(address, timeout_s=_ASK_S) as client:
-            if client.members().cluster_id != owner.cluster:
+            cluster = client.members().cluster_id
+            is_there = True  # also under another id, if it has Raft groups: a volume keeps its owner's id when it moves
+            if cluster != owner.cluster and not client.groups():
                 return _GONE
-            is_there = True
-            standing = client.mirror_status()
-            if standing.mirrors or standing.replaced_by:
-                return _GONE
-            if any(_is_live(volume, owner.volume) and has_data_in(store, volume, unknown=True) for volume in client.volumes()):
-                return _LIVES
+            for group, volume in _candidates(client, owner):
+                standing = group.mirror_status()
+                is_owned = (volume.owner or cluster) == owner.cluster and not (standing.mirrors or standing.replaced_by)
+                if is_owned and has_data_in(store, volume, unknown=True):
+                    return _LIVES
             return _GONE
     except ClientError as error:
         if is_there or error.exit_code != ExitCode.UNAVAILABLE:
             return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE}")
         return _SILENT
+
+
+def _candidates(client: AdminClient, owner: Owner) -> list[tuple[AdminClient, admin_pb2.Volume]]:
+    """The volumes with the owner's uuid, each with the client of its Raft group. A restored group may have an old copy of
+    one that is elsewhere, and a moving one may be in no list, so this searches in both ways."""
+    groups = client.each_group()
+    found = [(group, volume) for group in groups.values() for volume in group.own_volumes()]
+    try:
+        if len(groups) > 1:
+            found.append((client.of_volume(owner.name), client.volume(owner.name)))
+    except ClientError as error:
+        if error.errno != errno.ENOENT:
+            raise
+    return [(group, volume) for group, volume in found if _is_live(volume, owner.volume)]
 
 
 def _is_live(volume: admin_pb2.Volume, uuid: str) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keelfs.admin_client import admin, asked
+from keelfs.admin_client import AdminClient, admin, asked
 from keelfs.base import grpc_engine
 from keelfs.base.console import emit_json, fail, fail_by_bug, say, show, size_text
 from keelfs.base.errors import ClientError
@@ -73,20 +73,38 @@ def _check_node(data: Path, options: FsckOptions) -> Findings:
 
 
 def _check_cluster(target: str, admin_at: str, resume: Path | None, options: FsckOptions) -> Findings:
+    """Check the volume's Raft group, or one group after the other."""
+    with asked(target, admin_at) as client:
+        groups = client.each_group()
+        if len(groups) == 1:
+            return _check_group(client, target, resume, options)
+        if options.volume:
+            return _check_group(client.of_volume(options.volume), target, resume, options)
+        before = {one.name: one.moves for one in client.volumes()}
+        found, *others = [
+            _check_group(group, target, resume and resume / f"group-{number}", options) for number, group in groups.items()
+        ]
+        for other in others:
+            found.extend(other)
+        moved = [one.name for one in client.volumes() if before.get(one.name, one.moves) != one.moves]
+        found.trouble += [f"volume {name!r} has moved to another Raft group meanwhile; check it again" for name in moved]
+        return found
+
+
+def _check_group(client: AdminClient, target: str, resume: Path | None, options: FsckOptions) -> Findings:
     from keelfs.admin.fsck.run import run
     from keelfs.admin.fsck.source import LiveCluster
 
-    with asked(target, admin_at) as client:
-        chosen = (
-            [json.loads(one.settings_json) for one in client.volumes() if options.volume in ("", one.name)] if resume else []
-        )
-        stores = [(one.get("uuid"), one.get("store")) for one in chosen]
-        task = "fsck", client.members().cluster_id, options.volume, stores, astuple(options.part), options.keys is None
-        with saved_steps(resume, task, say) as steps:
-            source = LiveCluster(client, partial(admin, target=target), steps)
-            found = run(source, replace(options, saved=steps), byte_progress, say)
-            if not found.trouble:  # otherwise the next run continues, for example when the store is back
-                steps.finish()
+    chosen = (
+        [json.loads(one.settings_json) for one in client.own_volumes() if options.volume in ("", one.name)] if resume else []
+    )
+    stores = [(one.get("uuid"), one.get("store")) for one in chosen]
+    task = "fsck", client.members().cluster_id, options.volume, stores, astuple(options.part), options.keys is None
+    with saved_steps(resume, task, say) as steps:
+        source = LiveCluster(client, partial(admin, target=target), steps)
+        found = run(source, replace(options, saved=steps), byte_progress, say)
+        if not found.trouble:  # otherwise the next run continues, for example when the store is back
+            steps.finish()
     return found
 
 

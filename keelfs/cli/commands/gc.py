@@ -68,7 +68,7 @@ def gc(
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
         def metadata(origin: int) -> Needed:
-            return needed(_shown(client.slices_in_use()))._replace(origin=origin)
+            return needed(_shown(client.slices_in_use(volume.name)))._replace(origin=origin)
 
         objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
         # A volume that is being loaded does not have all its slices yet.

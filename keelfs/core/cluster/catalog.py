@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
+from keelfs.core.cluster import moves
 from keelfs.core.context import Context
 from keelfs.core.entry import JoinCatalog, Result, SetGroup, SetPlace
 from keelfs.core.errors import CorruptState, FsError
@@ -147,15 +148,11 @@ def volume_counts(txn: ReadTxn) -> Counter[int]:
     return counts
 
 
-def moves_of(txn: ReadTxn, volume: int) -> int:
-    """How often a volume of this group has moved."""
-    return 0
-
-
 def local_place(txn: ReadTxn, name: str) -> Place | None:
     """The place that this group's volume of that name should have. None if there is no such volume here."""
-    value = txn.get(keys.volume_name(name))
-    return None if value is None else Place(own_group(txn), moves_of(txn, codec.decode_count(value)))
+    if txn.get(keys.volume_name(name)) is None or (move := moves.by_name(txn, name)).is_away:
+        return None
+    return Place(own_group(txn), move.moves)
 
 
 def home(txn: ReadTxn, name: str) -> int:
@@ -163,6 +160,8 @@ def home(txn: ReadTxn, name: str) -> int:
     So a group that has given a volume away must name the target, until its catalog has the new place, and no longer: the name
     may be used again."""
     here, listed = local_place(txn, name), place(txn, name)
+    if here is None and (move := moves.by_name(txn, name)).phase in (moves.Phase.HANDED_OVER, moves.Phase.LEAVING):
+        here = Place(move.group, move.moves)
     if here is not None and (listed is None or listed.moves <= here.moves):
         return here.group
     return FIRST if listed is None else listed.group

@@ -11,7 +11,7 @@ import contextlib
 from typing import Final
 
 from keelfs.core import codec, keys, numbers, session_closing
-from keelfs.core.cluster import catalog
+from keelfs.core.cluster import catalog, moves
 from keelfs.core.context import Context
 from keelfs.core.entry import Result, SkipNumbers
 from keelfs.core.errors import CorruptState
@@ -33,7 +33,9 @@ def skip(txn: WriteTxn, _ctx: Context, op: SkipNumbers) -> Result:
         _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
         return Result()
     raise_counters(txn, op.distance)
-    for number in [keys.number_at(key) for key, _ in txn.scan(keys.SESSION) if len(key) == len(keys.session(0))]:
+    away = moves.incomplete(txn)  # their sessions belong to another group
+    own = [key for key, value in txn.scan(keys.SESSION) if codec.root_of_session(value)[0] not in away]
+    for number in [keys.number_at(key) for key in own if len(key) == len(keys.session(0))]:
         try:
             session_closing.close(txn, number)
         except CorruptState:  # a damaged state must be restorable, too

@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.chain import DIGEST_BYTES, fold
-from keelfs.core.cluster import chosen, forks, succession
+from keelfs.core.cluster import chosen, forks, moves, succession
 from keelfs.core.cluster.chosen import Part
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorStore, Result, TurnMirror
@@ -129,6 +129,12 @@ def needs(txn: ReadTxn) -> tuple[int, int]:
     if at.store is None or not at.store.whole:  # during the initial copy: data that is no longer referred to is not copied
         return at.index, at.now_ns
     return at.store.index, at.store.now_ns
+
+
+def owner_of(txn: ReadTxn, volume: int, own: str) -> str:
+    """The cluster id under which a volume's objects are owned. `own`: the id of this state's Raft cluster."""
+    at = find(txn)
+    return moves.owner_id(txn, volume, own if at is None else at.cluster)
 
 
 def settings_for_mount(txn: ReadTxn, volume: Volume) -> str:
@@ -307,7 +313,7 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
         volume = codec.decode_volume(keys.short_at(key, 1), value)
         before = json.loads(volume.settings_json or "{}").get("store", "")
         part = chosen.of_volume(op.only, volume.name)
-        if before != op.store and part is not Part.NONE:
+        if before != op.store and part is not Part.NONE and not volume.away:
             is_whole = op.whole and part is Part.ALL
             settings = _changed(volume.settings_json, store=op.store, **({} if is_whole else {"far_store": before}))
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

@@ -11,7 +11,7 @@ Rules
  - The entry of a fence holds nothing else, so every acknowledged change is either before it or after it. Mirrors stop before
    it.
  - Versions never run backwards, although a mirror's own log may be shorter than its source's. A version is the index of the
-   log entry plus `versions_ahead`, which each promotion sets. Never compare a version with a log index.
+   log entry plus `versions_ahead`, which each promotion sets, and a move may raise. Never compare a version with a log index.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 from functools import lru_cache
 from typing import Final
 
-from keelfs.core import entry, keys
+from keelfs.core import codec, entry, keys
 from keelfs.core.chain import DIGEST_BYTES
 from keelfs.core.cluster import claims
 from keelfs.core.context import Context
@@ -91,14 +91,14 @@ def epoch(txn: ReadTxn) -> int:
 def versions_ahead(txn: ReadTxn) -> int:
     """What is added to the index of a log entry to get its version. 0 if the record is damaged: that must not stop every
     entry, and fsck reports it."""
-    value = txn.get(keys.EPOCH)
-    return 0 if value is None else _ahead(value)
+    value, moved = txn.get(keys.EPOCH), txn.get(keys.AHEAD)
+    return 0 if value is None and moved is None else _ahead(value, moved)
 
 
 @lru_cache(4)  # each entry reads it
-def _ahead(value: bytes) -> int:
+def _ahead(value: bytes | None, moved: bytes | None) -> int:
     try:
-        return decode(value).ahead
+        return max(decode(value).ahead if value else 0, codec.decode_counter(moved) if moved else 0)
     except CorruptState:
         return 0
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys, quarantine
 from keelfs.core.access import grant, grant_table
 from keelfs.core.cluster import catalog as groups
-from keelfs.core.cluster import claims, formats, mirror, succession
+from keelfs.core.cluster import claims, formats, mirror, moves, succession
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
 from keelfs.core.lock import locks
@@ -77,6 +77,10 @@ def _about(key: bytes, value: bytes) -> object:
     if key == keys.FORMAT:
         formats.require_known(number)
     return number
+
+
+def _move(key: bytes, value: bytes) -> object:
+    return moves.decode(value) if key.startswith(keys.MOVES) else _mark(key, value)
 
 
 def _version(key: bytes, value: bytes) -> object:
@@ -158,6 +162,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.VERSION: Kind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
     keys.CHANGED: Kind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
+    keys.MOVE: Kind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
     keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
     keys.RAFT_GROUP: _exactly(1, groups.decode_group),
     keys.PLACE: Kind(1, _VOLUME_NAME_MAX, _value(groups.decode_place)),

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import moves
 from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.entry import DestroyVolume, Result
 from keelfs.core.errors import FsError
@@ -34,6 +35,8 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     volume = load_volume(txn, op.volume, loading=True, destroyed=True)
     if op.limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
+    if moves.find(txn, volume.id).is_under_way:
+        raise FsError(errno.EBUSY, "it is moving to another Raft group; wait for that, or use `keelfs volume move --abort`")
     if not volume.destroyed:
         _fence(txn, ctx, volume)
     if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):  # before `_empty`

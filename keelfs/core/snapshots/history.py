@@ -8,7 +8,7 @@ itself is always saved first.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -141,6 +141,13 @@ def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, Saved] | No
     """The same, decoded: the number under which the version is saved, and the version."""
     found = find_version(txn, key, number)
     return None if found is None else (keys.of_version(found[0])[1], decode_saved(found[1]))
+
+
+def changes(txn: ReadTxn, volume: int, prefix: bytes, after: bytes = b"") -> Iterator[bytes]:
+    """The keys of a list of changes (`note_change`). A volume from another Raft group may have a snapshot with the same number,
+    whose keys lie between them."""
+    own = codec.encode_count(volume)
+    return (key for key, value in txn.scan(prefix, after) if value == own)
 
 
 def newest_in(txn: ReadTxn, volume: int, span: Span) -> int:

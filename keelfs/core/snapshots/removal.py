@@ -42,11 +42,11 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
     return Result(first=queued, count=count)
 
 
-def would_drop(txn: ReadTxn, number: int, after: bytes, limit: int) -> tuple[Counter[extents.Held], bytes, int]:
+def would_drop(txn: ReadTxn, volume: int, number: int, after: bytes, limit: int) -> tuple[Counter[extents.Held], bytes, int]:
     """How many owners each slice would lose if a snapshot were deleted, by its chunks after the key `after`. It stops after
     about `limit` reads. Also returns the next `after`, which is empty at the end, and the reads made."""
     dropped, work, prefix = Counter[extents.Held](), 0, keys.changes(number)
-    for noted, _ in txn.scan(keys.changed(number, keys.CHUNK), prefix + after if after else b""):
+    for noted in history.changes(txn, volume, keys.changed(number, keys.CHUNK), prefix + after if after else b""):
         if work >= limit:
             return dropped, after or keys.CHUNK, work
         key = after = noted[len(prefix) :]
@@ -84,7 +84,7 @@ class _Removal:
     def go_on(self, after: bytes, limit: int) -> int:
         """Deal with the keys after `after`, until `work` reaches the limit. Returns how many."""
         txn, prefix, marker = self._txn, keys.changes(self._number), keys.deleted_snapshot(self._volume, self._number)
-        page = [key for key, _ in islice(txn.scan(prefix, prefix + after), limit // _KEY_WORK + 1)]
+        page = list(islice(history.changes(txn, self._volume, prefix, prefix + after), limit // _KEY_WORK + 1))
         done = 0
         while done < len(page) and self.work < limit:
             txn.delete(page[done])

@@ -1,0 +1,62 @@
+"""`keelfs volume move`: begins a volume's move to another Raft group, and waits for it. The servers do all the work."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.protos import admin_pb2
+
+_POLL_S: Final = 0.1
+_REPORT_S: Final = 5.0
+_AT_REST: Final = "here"
+_ARRIVED: Final = "arrived"
+
+
+def move(client: AdminClient, name: str, group: int, say: Callable[[str], None]) -> None:
+    """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
+    ClientError if the move is refused or aborted."""
+    if (status := client.move_volume(name)).phase == _ARRIVED:
+        _wait(client, name, status, say)
+    status = _wait(client, name, client.move_volume(name, group), say)
+    if status.group != group:
+        why = status.aborted or "another command has moved it"
+        raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")
+
+
+def abort(client: AdminClient, name: str, *, force: bool) -> int:
+    """Returns the group that has the volume. Raises ClientError if it is too late. `force`: then end the move at the target,
+    without its source."""
+    while (status := client.move_volume(name, abort=True, force=force)).phase not in (_AT_REST, _ARRIVED):
+        time.sleep(_POLL_S)  # and ask again, because a new leader does not know of the request
+    if status.phase == _ARRIVED:
+        raise ClientError(
+            f"volume {name} is in Raft group {status.group} already, and the move ends by itself. If group "
+            f"{status.other_group} is lost for good, add --force"
+        )
+    return status.group
+
+
+def _wait(client: AdminClient, name: str, status: admin_pb2.MoveStatus, say: Callable[[str], None]) -> admin_pb2.MoveStatus:
+    report_s = time.monotonic() + _REPORT_S
+    while status.phase != _AT_REST:
+        if time.monotonic() >= report_s:
+            say(_progress(status))
+            report_s = time.monotonic() + _REPORT_S
+        time.sleep(_POLL_S)
+        try:
+            status = client.move_volume(name)
+        except ClientError as error:
+            why = f"{error}. The servers go on with the move; repeat the command to follow it"
+            raise ClientError(why, exit_code=error.exit_code) from error
+    return status
+
+
+def _progress(status: admin_pb2.MoveStatus) -> str:
+    if status.phase == _ARRIVED:
+        return f"Raft group {status.group} serves the volume; waiting for group {status.other_group} and its mirrors to drop it"
+    copied = f"{status.keys_sent:,} keys copied to Raft group {status.other_group}"
+    return f"{copied}; waiting: {status.trouble}" if status.trouble else copied

@@ -1,0 +1,126 @@
+"""leave_volume: the steps of a move at its source (cluster/moves.py).
+
+Result: first 1 = the step has frozen or thawed the volume. ESTALE: the step does not follow from the phase, or
+belongs to an earlier attempt.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from keelfs.core import codec, keys, quarantine, volumes
+from keelfs.core.cluster import move_keys, moves, succession
+from keelfs.core.cluster.moves import Move, Phase
+from keelfs.core.context import Context, load_volume
+from keelfs.core.entry import LeaveVolume, Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import WriteTxn
+from keelfs.core.write_buffer import WriteBuffer
+
+WHY_MAX: Final = 500
+
+
+class Leave(enum.IntEnum):
+    BEGIN = 1  # also again, with a new attempt, which ends the pause
+    PAUSE = 2
+    COMMIT = 3  # also again, after another copy for a target that has lost the first
+    ACTIVATED = 4
+    REMOVE = 5
+    FINISH = 6
+    ABORT = 7
+    DISCARDED = 8
+
+
+def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
+    if op.step not in _STEPS or op.volume >= volumes.NEW:
+        raise FsError(errno.EINVAL, f"step {op.step} of a move of volume {op.volume}")
+    if (fence := succession.fence(txn)) is not None and op.step != Leave.ABORT:
+        raise FsError(errno.EROFS, succession.text(fence))
+    buffer, (phases, step) = WriteBuffer(txn), _STEPS[op.step]
+    try:
+        before = moves.find(txn, op.volume)
+        if before.phase not in phases:
+            raise FsError(errno.ESTALE, f"the move is in the phase {before.phase.name}")
+        after = step(buffer, ctx, op, before)
+    except CorruptState as damage:  # a quarantine of a volume that is away could never end
+        raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck`") from damage
+    moves.store(buffer, op.volume, after)
+    buffer.commit()
+    return Result(first=int(before.is_frozen != after.is_frozen))
+
+
+def _begin(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    if move.phase is not Phase.HERE:
+        _require_attempt(op, move)
+    # With the time of day, a source that was restored from a backup does not repeat a number.
+    attempt = max(move.attempt + 1, ctx.wall_ns)
+    if move.phase is Phase.HANDED_OVER:
+        return replace(move, attempt=attempt, batches=0)
+    _require_sound(txn, op.volume)
+    aborted = tuple([one for one in move.aborted if one[0] != op.group])  # the new attempt discards the old keys
+    return replace(move, phase=Phase.COPYING, attempt=attempt, group=op.group, batches=0, aborted=aborted, why="")
+
+
+def _require_sound(txn: WriteTxn, volume: int) -> None:
+    load_volume(txn, volume)
+    if (held := quarantine.find(txn, volume)) is not None:
+        raise FsError(errno.EIO, quarantine.text(volume, held))
+
+
+def _require_attempt(op: LeaveVolume, move: Move) -> None:
+    if op.attempt != move.attempt:
+        raise FsError(errno.ESTALE, "another move of the volume has begun")
+
+
+def _pause(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    _require_attempt(op, move)
+    return replace(move, phase=Phase.PAUSED)
+
+
+def _commit(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    _require_attempt(op, move)
+    if move.phase is Phase.HANDED_OVER:
+        return replace(move, batches=op.batches)
+    _require_sound(txn, op.volume)
+    txn.put(keys.volume(op.volume), codec.encode_volume(load_volume(txn, op.volume)._replace(away=True)))
+    return replace(move, phase=Phase.HANDED_OVER, moves=move.moves + 1, batches=op.batches)
+
+
+def _remove(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    for key in op.keys:
+        value = txn.get(key) if key[:1] in move_keys.MOVING and key[:1] != keys.VOLUME else None
+        if value is not None and volumes.of_key(txn, key, value) == op.volume:
+            volumes.drop(txn, key, value)
+    return move
+
+
+def _finish(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    volumes.drop_record(txn, op.volume)
+    return replace(move, phase=Phase.GONE, batches=0, owner="", owner_in="")
+
+
+def _abort(_txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    """It takes a ticket of its own, so the target refuses all messages of the attempt that arrive later."""
+    after = replace(move, phase=Phase.HERE, attempt=move.attempt + 1, why=op.why[:WHY_MAX])
+    return replace(after, aborted=(*move.aborted, (move.group, *after.ticket)))
+
+
+def _discarded(_txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    return replace(move, aborted=tuple([one for one in move.aborted if (one[0], one[2]) != (op.group, op.attempt)]))
+
+
+#: The phases in which each step is possible, and what it does.
+_STEPS: Final[dict[int, tuple[tuple[Phase, ...], Callable[[WriteTxn, Context, LeaveVolume, Move], Move]]]] = {
+    Leave.BEGIN: ((Phase.HERE, Phase.COPYING, Phase.PAUSED, Phase.HANDED_OVER), _begin),
+    Leave.PAUSE: ((Phase.COPYING,), _pause),
+    Leave.COMMIT: ((Phase.PAUSED, Phase.HANDED_OVER), _commit),
+    Leave.ACTIVATED: ((Phase.HANDED_OVER,), lambda txn, ctx, op, move: replace(move, phase=Phase.LEAVING)),
+    Leave.REMOVE: ((Phase.LEAVING,), _remove),
+    Leave.FINISH: ((Phase.LEAVING,), _finish),
+    Leave.ABORT: ((Phase.COPYING, Phase.PAUSED), _abort),
+    Leave.DISCARDED: (tuple(Phase), _discarded),
+}

@@ -1,0 +1,104 @@
+"""The administrative calls of a volume's move: one for the command, and one with which the source sends its steps."""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import replace
+from typing import Final
+
+from keelfs.core import entry as ops
+from keelfs.core.cluster import catalog, moves
+from keelfs.core.cluster.moves import Phase
+from keelfs.core.model import Volume
+from keelfs.core.ops.leave_volume import Leave
+from keelfs.core.ops.receive_volume import Receive
+from keelfs.metaserver.admin.base_service import answering
+from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.group_admin import GroupAdmin
+from keelfs.metaserver.errors import AdminError, require_success
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.settings import check_volume_name
+from keelfs.protos import admin_pb2
+
+#: Copies from one group at a time. Each scans all keys of the group.
+COPIES_MAX: Final = 4
+_COPYING: Final = (Phase.COPYING, Phase.PAUSED)
+_STEPS: Final = ("receive_volume", "raise_numbers")
+
+
+class MoveAdmin(GroupAdmin):
+    """The part of AdminService about moves."""
+
+    @answering
+    async def MoveVolume(self, request: admin_pb2.MoveVolumeRequest, call: Call) -> admin_pb2.MoveStatus:
+        leader_state = self._leader_state()
+        await self._current()
+        volume = self._find(request.volume, frozen=True)
+        if request.abort:
+            await self._abort(leader_state, volume, call.identity, force=request.force)
+        elif request.group:
+            await self._begin(leader_state, volume, request.group, call.identity)
+        move, departure = moves.find(self._txn, volume.id), leader_state.moving.departures.get(volume.id)
+        reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.name.lower(), aborted=move.why)
+        reply.other_group = move.group if move.is_under_way else 0
+        if departure is not None:
+            reply.keys_sent, reply.trouble = departure.sent, departure.trouble
+        return reply
+
+    async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str) -> None:
+        """Do nothing if the volume is in that group, or on its way."""
+        move, target = moves.find(self._txn, volume.id), catalog.group(self._txn, group)
+        if group == (move.group if move.phase in _COPYING else self._resources.config.group):
+            return
+        copies = sum(moves.find(self._txn, one).phase in _COPYING for one in leader_state.moving.departures)
+        refusals = {
+            f"there is no Raft group {group}; `keelfs cluster group list` shows the groups": target is None,
+            f"Raft group {group} is drained, and takes no volumes": target is not None and target.draining,
+            "it is being loaded or destroyed": not volume.is_live,
+            f"it is moving to Raft group {move.group}; wait for that, or use --abort": move.phase in _COPYING,
+            f"its move from Raft group {move.group} has not finished; wait for that": move.phase is Phase.ARRIVED,
+            f"{copies} volumes are leaving its Raft group already; wait for one of them": copies >= COPIES_MAX,
+        }
+        if why := next((text for text, applies in refusals.items() if applies), ""):
+            raise AdminError(errno.EINVAL if target is None else errno.EBUSY, "refused", f"cannot move {volume.name!r}: {why}")
+        result = await leader_state.writes.call(ops.LeaveVolume(volume.id, Leave.BEGIN, group), by=by)
+        if result.errno != errno.ESTALE or moves.find(self._txn, volume.id).group != group:  # another command was first
+            require_success(result)
+
+    async def _abort(self, leader_state: LeaderState, volume: Volume, by: str, *, force: bool) -> None:
+        """`force`: at the target, stop waiting for a source that is lost."""
+        move = moves.find(self._txn, volume.id)
+        if (departure := leader_state.moving.departures.get(volume.id)) is not None:
+            departure.abort("an administrator has aborted it")
+        if move.phase is Phase.ARRIVED and force:
+            release = ops.ReceiveVolume(volume.id, Receive.RELEASE, volume.name, moves=move.moves - 1)
+            while (result := await self._receive(leader_state, release, by)).count:
+                pass
+            require_success(result)
+
+    @answering
+    async def MoveStep(self, request: admin_pb2.MoveStepRequest, call: Call) -> admin_pb2.MoveStepReply:
+        leader_state = self._leader_state()
+        kind = request.step.WhichOneof("op") or ""
+        op = log_format.SERVICE_OPS[kind].read(getattr(request.step, kind)) if kind in _STEPS else None
+        if not isinstance(op, ops.ReceiveVolume | ops.RaiseNumbers) or request.group != self._resources.config.group:
+            raise AdminError(errno.EINVAL, "invalid", f"this is no step of a move to Raft group {self._resources.config.group}")
+        if not catalog.exists(self._txn):
+            result = ops.Result(errno.EAGAIN, "it has not copied the catalog yet")
+        elif isinstance(op, ops.ReceiveVolume):
+            result = await self._receive(leader_state, replace(op, owner_in=self._resources.cluster_id()), call.identity)
+        else:
+            result = await leader_state.writes.call(op, by=call.identity)
+        steady_ns = self._resources.time.steady_ns()
+        return admin_pb2.MoveStepReply(errno=result.errno, detail=result.detail, has_more=result.count > 0, steady_ns=steady_ns)
+
+    async def _receive(self, leader_state: LeaderState, op: ops.ReceiveVolume, by: str) -> ops.Result:
+        if op.step in (Receive.BEGIN, Receive.KEYS) and (short := leader_state.writes.space_short) is not None:
+            return ops.Result(errno.ENOSPC, short)
+        if op.step != Receive.ACTIVATE and self._resources.pressure.overloaded:
+            await self._resources.pressure.below_limit()
+        # After this step the source forgets the volume's name, and only the catalog leads to it.
+        if op.step == Receive.RELEASE and not await leader_state.catalog.settle(check_volume_name(op.name)):
+            return ops.Result(errno.EAGAIN, "the first Raft group has not recorded the volume's new place yet")
+        return await leader_state.writes.call(op, by=by)

@@ -1,0 +1,317 @@
+"""The source's leader takes one volume through the steps of its move (docs/internals/moves.md). The target only answers.
+
+Each step begins by reading the volume's record, so a new leader continues. Only the keys that have changed since they were sent
+are in memory. Without them, a copy begins again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.core import codec, keys, volumes
+from keelfs.core.chain import DELETED
+from keelfs.core.cluster import catalog, move_keys, moves, succession
+from keelfs.core.cluster.moves import Move, Phase
+from keelfs.core.entry import Entry, LeaveVolume, Op, RaiseNumbers, ReceiveVolume, Repair, Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
+from keelfs.core.ops.leave_volume import Leave
+from keelfs.core.ops.receive_volume import KEYS_MAX, Receive
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.errors import MetaserverError, require_success
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+#: A move is aborted if its target does not answer for so long during the copy,
+PATIENCE_S: Final = 60.0
+#: and if the last keys take longer than this during the pause.
+PAUSE_S: Final = 4.0
+AGAIN_S: Final = 0.1
+#: The volume is paused after a round that took no longer, because the last one has about as much to send.
+_SHORT_ROUND_S: Final = 0.2
+_ROUNDS_MAX: Final = 50
+_CHANGED_MAX: Final = 2_000_000  # some 200 MB
+_BATCH_BYTES: Final = 1 << 20
+_REMOVED_MAX: Final = 500
+_WAIT_MAX_S: Final = 2.0
+
+
+class Unanswered(MetaserverError):
+    """The target may or may not have carried out the step."""
+
+
+class Answer(NamedTuple):
+    """`steady_ns`: the target's steady time."""
+
+    result: Result
+    steady_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """What a departure needs of its leadership. `log` raises ReplicationError, and `send(group, step)` raises Unanswered.
+    `mirrored_ns`: the steady time up to which all mirrors have this group's entries; None without mirrors."""
+
+    txn: ReadTxn
+    index_applied: Callable[[], int]
+    log: Callable[[Op], Awaitable[Result]]
+    send: Callable[[int, ReceiveVolume | RaiseNumbers], Awaitable[Answer]]
+    steady_ns: Callable[[], int]
+    mirrored_ns: Callable[[], int | None]
+    cluster_id: Callable[[], str]
+
+
+class Departure:
+    """`sent`: the keys of this attempt. `trouble`: what the move waits for; empty if it goes on."""
+
+    def __init__(self, source: Source, volume: int) -> None:
+        self._source = source
+        self._txn = source.txn
+        self._volume = volume
+        self._changed: dict[bytes, None] | None = None  # keys, during a copy
+        self._why_abort = ""
+        self._left_ns = 0  # the steady time of an entry after the commit
+        self.sent = 0
+        self.trouble = ""
+
+    def abort(self, why: str) -> None:
+        """Abort the move before its next step, unless it is committed by then."""
+        if self._move.phase in (Phase.COPYING, Phase.PAUSED):
+            self._why_abort = self._why_abort or why
+
+    def written(self, entry: Entry, writes: Sequence[bytes]) -> None:
+        """Note the keys that an entry has written. `writes` are as in chain.py."""
+        is_unsure = entry.volume == volumes.CLUSTER or any(type(item.op) is Repair for item in entry.items)
+        if self._changed is None or not (is_unsure or entry.volume == self._volume):
+            return
+        every = (value if key == DELETED else key for key, value in zip(writes[::2], writes[1::2], strict=True))
+        changed = [key for key in every if key[:1] in move_keys.MOVING]
+        if changed and is_unsure:  # deleted keys do not tell whose they were
+            self.abort("a repair has changed the metadata meanwhile; repeat the command")
+        elif len(self._changed) > _CHANGED_MAX:
+            self.abort("the volume changes faster than it can be copied; try again when it is less busy")
+        else:
+            self._changed.update(dict.fromkeys(changed))
+
+    async def run(self) -> None:
+        """Return when this group has nothing more to do for the volume's moves."""
+        steps = {
+            Phase.COPYING: self._copy_or_abort,
+            Phase.PAUSED: self._copy_or_abort,
+            Phase.HANDED_OVER: self._activate,
+            Phase.LEAVING: self._clean_up,
+        }
+        wait_s = AGAIN_S
+        while (move := self._move).phase in steps or move.aborted:
+            try:
+                await steps.get(move.phase, self._discard)(move)
+            except (Unanswered, ReplicationError, FsError, CorruptState) as error:
+                if not self.trouble:
+                    _log.warning("the move of a volume waits", volume=self._volume, phase=move.phase.name, why=str(error))
+                self.trouble, wait_s = _text(error), min(1.25 * wait_s, _WAIT_MAX_S)
+                await asyncio.sleep(wait_s)
+            else:
+                self.trouble, wait_s = "", AGAIN_S
+
+    @property
+    def _move(self) -> Move:
+        return moves.find(self._txn, self._volume)
+
+    @property
+    def _record(self) -> Volume:
+        return codec.decode_volume(self._volume, self._txn.get(keys.volume(self._volume)) or b"")
+
+    async def _log(self, step: Leave, move: Move, *, batches: int = 0, removed: Sequence[bytes] = ()) -> None:
+        op = LeaveVolume(self._volume, step, move.group, move.attempt, batches, tuple(removed), self._why_abort)
+        require_success(await self._source.log(op))
+
+    def _step(self, step: Receive, move: Move) -> ReceiveVolume:
+        """The ticket has the count from before the commit."""
+        before = move.moves - move.is_away
+        return ReceiveVolume(self._volume, step, self._record.name, catalog.own_group(self._txn), before, move.attempt)
+
+    async def _finish(self, group: int, step: ReceiveVolume) -> None:
+        """Repeat a step until the target has no more work with it."""
+        while (result := (await self._source.send(group, step)).result).count:
+            pass
+        require_success(result)
+
+    # --- up to the commit ---
+
+    async def _copy_or_abort(self, move: Move) -> None:
+        if not self._why_abort:
+            try:
+                await self._copy(move)
+            except (FsError, CorruptState) as error:
+                self.abort(_text(error))
+        if self._why_abort and (move := self._move).phase in (Phase.COPYING, Phase.PAUSED):
+            await self._log(Leave.ABORT, move)
+            _log.warning("the move of a volume was aborted", volume=self._volume, group=move.group, why=self._why_abort)
+        self._why_abort = ""
+
+    async def _copy(self, move: Move) -> None:
+        """Begin a new attempt, send all keys, and commit. Raises FsError if the attempt has failed."""
+        await self._log(Leave.BEGIN, move)
+        move, self.sent, self._changed = self._move, 0, {}
+        try:
+            asked_ns = self._source.steady_ns()
+            while (answer := await self._insist(move.group, self._step(Receive.BEGIN, move))).result.count:
+                asked_ns = self._source.steady_ns()
+            batches = _Batches(self._step(Receive.KEYS, move), lambda step: self._insist(move.group, step))
+            shift_ns = answer.steady_ns - asked_ns  # too much rather than too little, so that nothing expires early
+            await self._send_keys(batches, move_keys.scan(self._txn, self._volume), shift_ns)
+            if not move.is_away:
+                await self._catch_up(batches, shift_ns)
+                await self._log(Leave.PAUSE, move)
+            await self._send_rest(move, batches, shift_ns)
+            self._require_wanted()
+            await self._log(Leave.COMMIT, move, batches=batches.count)
+        finally:
+            self._changed = None
+
+    async def _catch_up(self, batches: _Batches, shift_ns: int) -> None:
+        for _ in range(_ROUNDS_MAX):
+            began_s = time.monotonic()
+            await self._send_keys(batches, self._take_changed(), shift_ns)
+            if time.monotonic() - began_s < _SHORT_ROUND_S or len(self._changed or ()) <= KEYS_MAX:
+                self._require_wanted()
+                return
+        raise FsError(errno.EBUSY, "the volume changes faster than it can be copied; try again when it is less busy")
+
+    async def _send_rest(self, move: Move, batches: _Batches, shift_ns: int) -> None:
+        version = self._source.index_applied() + succession.versions_ahead(self._txn)
+        try:
+            async with asyncio.timeout(PAUSE_S):
+                await self._send_keys(batches, self._take_changed(), shift_ns)
+                await self._insist(move.group, RaiseNumbers(volumes.counters(self._txn), version))
+        except TimeoutError as error:
+            raise FsError(errno.ETIMEDOUT, f"Raft group {move.group} did not take the last changes in {PAUSE_S:g} s") from error
+
+    def _take_changed(self) -> Iterable[bytes]:
+        changed, self._changed = self._changed or {}, {}
+        return changed
+
+    async def _send_keys(self, batches: _Batches, found: Iterable[bytes], shift_ns: int) -> None:
+        record = self._record
+        async for key in paced(found):
+            self._require_wanted()
+            for change in move_keys.changes(self._txn, record, key, shift_ns) if key else ():
+                self.sent += 1
+                if batches.add(*change):
+                    await batches.flush()
+        await batches.flush()
+
+    def _require_wanted(self) -> None:
+        if self._why_abort:
+            raise FsError(errno.ECANCELED, self._why_abort)
+
+    async def _insist(self, group: int, step: ReceiveVolume | RaiseNumbers) -> Answer:
+        """Send a step until the target has carried it out. Raises FsError if it refuses, or after PATIENCE_S."""
+        until_s = time.monotonic() + PATIENCE_S
+        while time.monotonic() < until_s:
+            self._require_wanted()
+            try:
+                answer = await self._source.send(group, step)
+            except Unanswered as error:
+                self.trouble = str(error)
+            else:
+                if not answer.result.errno:
+                    self.trouble = ""
+                    return answer
+                self.trouble = f"Raft group {group} refuses: {answer.result.detail}"
+                if answer.result.errno != errno.EAGAIN:
+                    break
+            await asyncio.sleep(AGAIN_S)
+        raise FsError(errno.EIO, self.trouble)
+
+    async def _discard(self, move: Move) -> None:
+        """Have the targets of aborted moves delete their copies. One that is down must not hold back the others."""
+
+        async def discard(group: int, count: int, attempt: int) -> None:
+            await self._finish(group, ReceiveVolume(self._volume, Receive.DISCARD, moves=count, attempt=attempt))
+            await self._log(Leave.DISCARDED, replace(move, group=group, attempt=attempt))
+
+        for outcome in await asyncio.gather(*[discard(*one) for one in move.aborted], return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    # --- after the commit ---
+
+    async def _activate(self, move: Move) -> None:
+        self._why_abort = ""
+        owner = moves.owner_id(self._txn, self._volume, self._source.cluster_id())
+        try:
+            await self._finish(move.group, replace(self._step(Receive.ACTIVATE, move), batch=move.batches, owner=owner))
+        except FsError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            _log.warning("the target of a move has lost keys; copying them again", volume=self._volume, why=error.detail)
+            await self._copy(move)
+        else:
+            await self._log(Leave.ACTIVATED, move)
+            _log.info("a volume has moved", volume=self._record.name, group=move.group, keys=self.sent)
+
+    async def _clean_up(self, move: Move) -> None:
+        """The name goes last. Until then it refers clients to the target, which the catalog may not do yet."""
+        if not self._left_ns:
+            left_ns = self._source.steady_ns()
+            await self._remove_keys(move)
+            self._left_ns = left_ns
+        if (mirrored_ns := self._source.mirrored_ns()) is not None and mirrored_ns < self._left_ns:
+            raise FsError(errno.EAGAIN, "a mirror of the source still shows the volume; see `keelfs mirror list`")
+        await self._finish(move.group, self._step(Receive.RELEASE, move))
+        listed = catalog.place(self._txn, self._record.name)
+        if listed is not None and listed.group == catalog.own_group(self._txn):
+            raise FsError(errno.EAGAIN, "the catalog does not have the volume's new place yet")
+        await self._log(Leave.FINISH, move)
+        self._left_ns = 0
+
+    async def _remove_keys(self, move: Move) -> None:
+        """Logs at least one entry."""
+        found: list[bytes] = []
+        work = 0
+        async for key, weight in paced(move_keys.leftovers(self._txn, self._volume)):
+            found += [key] if key else []
+            if (work := work + weight) >= _REMOVED_MAX:
+                await self._log(Leave.REMOVE, move, removed=found)
+                found, work = [], 0
+        await self._log(Leave.REMOVE, move, removed=found)
+
+
+class _Batches:
+    """Gathers changes into the numbered batches of one attempt. `count`: how many the target has."""
+
+    def __init__(self, step: ReceiveVolume, send: Callable[[ReceiveVolume], Awaitable[object]]) -> None:
+        self._step = step
+        self._send = send
+        self._changes: dict[bytes, bytes | None] = {}
+        self._bytes = 0
+        self.count = 0
+
+    def add(self, key: bytes, value: bytes | None) -> bool:
+        """Returns whether the batch is full."""
+        self._changes[key] = value
+        self._bytes += len(key) + len(value or b"")
+        return len(self._changes) >= KEYS_MAX or self._bytes >= _BATCH_BYTES
+
+    async def flush(self) -> None:
+        if not self._changes:
+            return
+        puts = {key: value for key, value in self._changes.items() if value is not None}
+        deleted = tuple([key for key in self._changes if key not in puts])
+        await self._send(replace(self._step, batch=self.count, keys=tuple(puts), values=tuple(puts.values()), deleted=deleted))
+        self._changes, self._bytes, self.count = {}, 0, self.count + 1
+
+
+def _text(error: Exception) -> str:
+    if isinstance(error, CorruptState):
+        return f"the metadata is damaged: {error}; run `keelfs fsck`"
+    return error.detail if isinstance(error, FsError) else str(error)

@@ -1,0 +1,105 @@
+"""Connects the moves of volumes to one leadership: it runs their departures, and takes sessions over or lets them go.
+
+For one volume, freezing it is like the end of a leadership, and thawing it like the start of one. So its mounts go through what
+they know from a failover, and the other volumes notice nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from keelfs.core import codec, keys, reads
+from keelfs.core.cluster import moves
+from keelfs.core.entry import Entry, Item, LeaveVolume, RaiseNumbers, ReceiveVolume, Result
+from keelfs.core.model import Session
+from keelfs.metaserver.groups.calls import GroupCalls, UnknownGroup
+from keelfs.metaserver.groups.departure import Answer, Departure, Source, Unanswered
+from keelfs.metaserver.leader.serving_state import ServingState
+from keelfs.metaserver.leader.tasks import LeaderTasks
+from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import admin_pb2
+
+_CALL_S: Final = 5.0
+
+
+class Moving:
+    """`departures`: by volume. A mirror only follows its source's moves."""
+
+    def __init__(self, resources: ServerResources, serving: ServingState, tasks: LeaderTasks, calls: GroupCalls) -> None:
+        self._txn = store = resources.store
+        self._serving = serving
+        self._tasks = tasks
+        self._calls = calls
+        self._source = Source(
+            store,
+            lambda: store.index_applied,
+            serving.writes.call,
+            self._send,
+            resources.time.steady_ns,
+            serving.mirroring.followed_by.needed_ns,
+            resources.cluster_id,
+        )
+        self.departures: Final[dict[int, Departure]] = {}
+
+    def start(self) -> None:
+        """Continue the moves of earlier leaders."""
+        for volume, move in moves.all_moves(self._txn):
+            if move.is_under_way or move.aborted:
+                self._depart(volume)
+
+    @property
+    def handlers(self) -> Handlers:
+        return {} if self._serving.is_mirror else dict.fromkeys((LeaveVolume, ReceiveVolume), self._on_step)
+
+    def written(self, entry: Entry, writes: Sequence[bytes]) -> None:
+        for departure in self.departures.values():
+            departure.written(entry, writes)
+
+    def _on_step(self, item: Item, result: Result) -> None:
+        assert isinstance(item.op, LeaveVolume | ReceiveVolume)
+        volume = item.op.volume
+        if result.first:
+            (self._let_go if moves.is_frozen(self._txn, volume) else self._take_over)(volume)
+        if isinstance(item.op, LeaveVolume):
+            self._depart(volume)
+
+    def _depart(self, volume: int) -> None:
+        if volume not in self.departures:
+            self.departures[volume] = Departure(self._source, volume)
+            self._tasks.start("move", partial(self._run, volume))
+
+    async def _run(self, volume: int) -> None:
+        await self.departures[volume].run()
+        del self.departures[volume]
+
+    async def _send(self, group: int, step: ReceiveVolume | RaiseNumbers) -> Answer:
+        request = admin_pb2.MoveStepRequest(group=group)
+        log_format.encode_service_op(request.step, step)
+        try:
+            reply = await self._calls.call(group, "MoveStep", request, _CALL_S)
+        except (CallFailed, UnknownGroup) as error:
+            raise Unanswered(f"Raft group {group} does not answer: {error}") from error
+        return Answer(Result(reply.errno, reply.detail, count=reply.has_more), reply.steady_ns)
+
+    def _sessions_of(self, volume: int) -> list[int]:
+        found = self._txn.scan(keys.SESSION)
+        return [keys.number_at(key) for key, value in found if codec.root_of_session(value)[0] == volume]
+
+    def _let_go(self, volume: int) -> None:
+        """The streams have ended already (serving/session_streams.py)."""
+        self._serving.background.clones.give_up(volume)
+        self._serving.sessions.unload(self._sessions_of(volume))
+
+    def _take_over(self, volume: int) -> None:
+        serving = self._serving
+        sessions: list[Session] = [one for one in reads.sessions(self._txn) if one.volume == volume]
+        serving.tables.reservations.forget_limits(volume)
+        serving.stores.reload(volume)
+        serving.background.begin_grace(volume)
+        serving.sessions.load(sessions)
+        serving.leases.load([one for one in sessions if not one.dormant])

@@ -1,0 +1,290 @@
+"""Moves of volumes between Raft groups, in a simulation that fails at every step (moving_groups.py)."""
+
+from __future__ import annotations
+
+import copy
+import errno
+import itertools
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from core_world import SECOND, DictTxn
+from moving_groups import Cluster, Crash, Group, crash, lose_answer
+
+from keelfs.core import codec, invariants, keys, machine, reads, volumes
+from keelfs.core import entry as e
+from keelfs.core.cluster import catalog, moves, succession
+from keelfs.core.cluster.moves import Phase
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.model import Limits
+from keelfs.core.ops import receive_volume, sweep
+from keelfs.core.ops.leave_volume import Leave
+from keelfs.core.ops.receive_volume import Receive
+from keelfs.core.tree import trash
+from keelfs.metaserver.groups import departure
+from keelfs.metaserver.groups.departure import Unanswered
+
+DAY_NS = 86_400 * SECOND
+
+
+@pytest.fixture(autouse=True)
+def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Several batches for a small volume, and no decision that depends on the clock."""
+    for name, value in {"KEYS_MAX": 50, "_REMOVED_MAX": 50, "AGAIN_S": 0, "_SHORT_ROUND_S": 0, "PAUSE_S": 1000}.items():
+        monkeypatch.setattr(departure, name, value)
+    monkeypatch.setattr(receive_volume, "KEYS_MAX", 50)
+
+
+def is_step(op: e.Op, step: Leave | Receive) -> bool:
+    return isinstance(op, e.LeaveVolume if isinstance(step, Leave) else e.ReceiveVolume) and op.step == step
+
+
+def once_at(cluster: Cluster, step: Leave | Receive, action: Callable[[], object], *, after: bool = False) -> None:
+    def fault(count: int, is_after: bool, op: e.Op) -> None:
+        if is_step(op, step) and is_after == after:
+            cluster.fault = lambda count, is_after, op: None
+            action()
+
+    cluster.fault = fault
+
+
+def abort(cluster: Cluster) -> None:
+    for group in cluster.groups.values():
+        if group.departure is not None:
+            group.departure.abort("the test wants it")
+
+
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 5)]])
+@pytest.mark.parametrize("kind", ["source crashes", "target crashes", "abort"])
+async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int) -> None:
+    owners = set()
+    for at in itertools.count(2, 5 if seed == 1 else 1):  # the soak takes every step, before and after its effect
+        cluster, happened = Cluster(seed, steps=12 if seed == 1 else 30), list[e.Op]()
+
+        def fault(count: int, is_after: bool, op: e.Op, at: int = at, cluster: Cluster = cluster) -> None:
+            if 2 * count + is_after == at:
+                happened.append(op)  # noqa: B023
+                {"source crashes": crash, "target crashes": lose_answer, "abort": lambda op: abort(cluster)}[kind](op)
+
+        cluster.fault = fault
+        await cluster.move()
+        cluster.check_at_rest()
+        owners.add(cluster.owner.number)
+        if not happened:
+            break
+    assert at > 30
+    assert owners == ({1, 2} if kind == "abort" else {2})
+
+
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40)]])
+async def test_a_volume_moves_back_and_forth_through_many_faults(seed: int) -> None:
+    cluster = Cluster(seed)
+
+    def fault(count: int, is_after: bool, op: e.Op) -> None:
+        if cluster.random.random() < 0.03:
+            cluster.random.choice([crash, lose_answer, lose_answer, lambda op: abort(cluster)])(op)
+
+    cluster.fault, moved = fault, 0
+    while moved < 3:
+        cluster.count = 0
+        moved += await cluster.move() is not cluster.owner
+        cluster.check_at_rest()
+    assert cluster.move_in(cluster.owner).moves == moved
+
+
+async def test_a_target_that_loses_its_copy_after_the_commit_gets_another() -> None:
+    cluster = Cluster(3)
+    target, cluster.busy = cluster.groups[2], False
+    before = copy.deepcopy(target.txn)
+
+    def restore() -> None:
+        target.txn, cluster.sent = before, []
+
+    once_at(cluster, Leave.COMMIT, restore, after=True)
+    await cluster.move()
+    assert cluster.owner is target
+    cluster.check_at_rest()
+
+
+async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
+    cluster = Cluster(3)
+    source, target = cluster.groups.values()
+    images: list[DictTxn] = []
+    once_at(cluster, Leave.PAUSE, lambda: images.append(copy.deepcopy(source.txn)), after=True)
+    await cluster.move()
+    cluster.load.step()
+    source.txn, kept, cluster.busy = images[0], target.keys_of(cluster.volume), False
+    cluster.check = lambda: None  # type: ignore[method-assign]  # until it hears from the catalog, it takes itself for the owner
+    await departure.Departure(cluster.source(source), cluster.volume).run()
+    assert "later move" in cluster.move_in(source).why
+    assert target.keys_of(cluster.volume) == kept
+    assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
+
+
+async def test_a_target_that_stays_silent_during_the_pause_ends_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(departure, "PAUSE_S", 0.01)
+    cluster = Cluster(4, steps=5)
+
+    def fault(count: int, is_after: bool, op: e.Op) -> None:
+        if cluster.move_in(cluster.groups[1]).phase is Phase.PAUSED and not isinstance(op, e.LeaveVolume):
+            raise Unanswered("down")
+
+    cluster.fault = fault
+    source = await cluster.move()
+    assert cluster.owner is source
+    assert "did not take the last changes" in cluster.move_in(source).why
+    cluster.check_at_rest()
+
+
+async def test_a_name_that_the_target_has_ends_the_move() -> None:
+    cluster = Cluster(4, steps=5)
+    cluster.groups[2].serve(e.SetPlace("vol", 2, 0, catalog.How.COPY))
+    cluster.groups[2].serve(e.CreateVolume("vol", "{}", 0, 0, 0o755))
+    cluster.check = lambda: None  # type: ignore[method-assign]
+    source = cluster.groups[1]
+    source.serve(e.LeaveVolume(cluster.volume, Leave.BEGIN, 2))
+    await departure.Departure(cluster.source(source), cluster.volume).run()
+    assert "another volume of that name" in cluster.move_in(source).why
+    assert all(group.has("vol") and not invariants.check(group.txn) for group in cluster.groups.values())
+
+
+async def test_a_change_without_a_volume_ends_the_move() -> None:
+    cluster = Cluster(4, steps=5)
+    source, world = cluster.groups[1], cluster.load.world
+    once_at(cluster, Leave.PAUSE, lambda: source.apply((Item(0, 0, 0, e.MkDir(world.root, b"new", 0o755, 0, ROOT)),), 0))
+    assert await cluster.move() is cluster.owner
+    cluster.check_at_rest()
+
+
+async def test_the_target_deletes_nothing_while_a_mirror_of_the_source_shows_the_volume() -> None:
+    cluster = Cluster(5, steps=5)
+    cluster.mirrored_ns, waits = 0, list[bool]()
+    source = cluster.source(cluster.groups[1])
+
+    def mirrored_ns() -> int:
+        waits.append(moves.may_delete(cluster.groups[2].txn, cluster.volume))
+        return cluster.groups[1].now_ns - (len(waits) < 3)
+
+    cluster.source = lambda group: replace(source, mirrored_ns=mirrored_ns)  # type: ignore[method-assign]
+    await cluster.move()
+    assert waits == [False] * 3
+    assert moves.may_delete(cluster.groups[2].txn, cluster.volume)
+
+
+async def arriving(cluster: Cluster) -> e.ReceiveVolume:
+    """Stop a move before its pause. Returns the next batch, without keys."""
+    source, cluster.busy = cluster.groups[1], False
+    once_at(cluster, Leave.PAUSE, lambda: crash(e.RaiseFormat(0)))
+    source.serve(e.LeaveVolume(cluster.volume, Leave.BEGIN, 2))
+    with pytest.raises(Crash):
+        await departure.Departure(cluster.source(source), cluster.volume).run()
+    move = cluster.move_in(cluster.groups[2])
+    return e.ReceiveVolume(cluster.volume, Receive.KEYS, "vol", 1, move.moves, move.attempt, move.batches)
+
+
+async def test_a_batch_changes_no_key_of_another_volume_or_of_the_group() -> None:
+    cluster = Cluster(6)
+    batch, target, other = await arriving(cluster), cluster.groups[2], cluster.others[1].world
+    ino, number = other.inode_of(e.TmpFile(other.root, 0o644, 0, ROOT)).ino, next(cluster.others[1].slices)
+    other.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 4, 0, 4, b"data"),), 0, False))
+    own = cluster.groups[1].keys_of(cluster.volume)
+    foreign = {key: value for key, value in target.txn.data.items() if key not in own}
+    foreign[keys.dentry(other.root, b"planted")] = next(target.txn.scan(keys.DENTRY))[1]
+    foreign[keys.inode(1 << 40)] = b"no inode"
+    before = dict(target.txn.data)
+    assert {keys.INLINE, keys.SESSION, keys.VOLUME, keys.COUNTER, keys.MOVE} <= {key[:1] for key in foreign}
+    for key, value in foreign.items():
+        assert target.serve(replace(batch, keys=(key,), values=(value,))).errno == errno.EINVAL, key
+    assert target.txn.data == before
+    for key in foreign:
+        target.serve(replace(batch, batch=cluster.move_in(target).batches, deleted=(key,)))
+    assert target.txn.data.keys() == before.keys()
+
+
+async def test_a_volume_that_is_arriving_is_inert() -> None:
+    cluster = Cluster(6)
+    batch, target, world = await arriving(cluster), cluster.groups[2], cluster.load.world
+    before = target.keys_of(cluster.volume)
+    assert keys.session(world.session) in before
+    assert [one.name for one in reads.volumes(target.txn)] == ["other2"]
+    assert world.session not in [one.session for one in reads.sessions(target.txn)]
+    assert catalog.local_place(target.txn, "vol") is None
+    assert moves.incomplete(target.txn) == [cluster.volume]
+    assert target.serve(e.CreateVolume("vol", "{}", 0, 0, 0o755)).errno
+    assert target.serve(e.DestroyVolume(cluster.volume, 100)) is machine.FROZEN
+    assert cluster.groups[1].serve(e.DestroyVolume(cluster.volume, 100)).errno == errno.EBUSY
+    assert target.serve(replace(batch, step=Receive.ACTIVATE, batch=batch.batch - 1)).errno == errno.ESTALE
+    assert not target.serve(e.SkipNumbers(1 << 40, is_fork=True)).errno
+    assert target.keys_of(cluster.volume) == before
+
+
+@pytest.mark.parametrize("ahead_ns", [30 * DAY_NS, -30 * DAY_NS])
+async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ahead_ns: int) -> None:
+    cluster = Cluster(1, steps=0)
+    source, target = cluster.groups.values()
+    source.now_ns, target.now_ns, cluster.busy, world = 100 * DAY_NS, 100 * DAY_NS + ahead_ns, False, cluster.load.world
+    world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, Limits(0, 0, 0, 1, 3600)))
+    for name in (b"removed", b"truncated", b"third"):
+        ino = world.inode_of(e.Create(world.root, name, 0o644, 0, True, ROOT)).ino
+        assert not world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, next(cluster.load.slices), 20, 0, 20),), 0, False)).errno
+    world.do(e.SetAttr(world.resolve("truncated"), e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT))
+    world.do(e.Unlink(world.root, b"removed", ROOT))
+    await cluster.move()
+    assert not trash.due(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
+    assert trash.due(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
+    assert [one.queued_ns for one in reads.doomed(target.txn)] == [target.now_ns]
+    assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
+
+
+async def test_two_volumes_may_have_snapshots_with_the_same_number() -> None:
+    cluster = Cluster(2, steps=0)
+    cluster.busy, worlds, numbers = False, [cluster.load.world, cluster.others[1].world], set()
+    for world in worlds:
+        world.group.index = 100
+        file = world.inode_of(e.Create(world.root, b"file", 0o644, 0, True, ROOT)).ino
+        numbers.add(world.serve(e.CreateSnapshot(world.root, b"then", ROOT)).first)
+        world.do(e.SetXattr(file, b"user.a", b"new", 0, ROOT))
+    [number] = numbers
+    await cluster.move()
+    target, (moved, other) = cluster.owner, worlds
+    kept = target.keys_of(other.volume)
+    assert not moved.serve(e.DeleteSnapshot(moved.volume, number, ROOT)).errno
+    while sweep.has_work(target.txn, moved.volume, target.now_ns):
+        moved.serve(e.Sweep(moved.volume, 100, (), 0))
+    assert target.keys_of(other.volume) == kept
+    assert invariants.check(target.txn) == []
+
+
+async def test_versions_and_numbers_still_grow_after_a_move() -> None:
+    cluster = Cluster(2, steps=3)
+    cluster.groups[1].index, cluster.busy, world = 1_000_000, False, cluster.load.world
+    for name in (b"one", b"two", b"three"):
+        old, leased = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.LeaseIds(e.LEASE_SLICES, 1))
+        await cluster.move()
+        new = world.inode_of(e.MkDir(old.ino, name, 0o755, 0, ROOT))
+        assert (new.version > old.version, new.ino > old.ino) == (True, True)
+        assert world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first > leased.first
+    assert succession.versions_ahead(cluster.groups[2].txn) < 1_001_000
+
+
+@pytest.mark.parametrize("name", ["vol", "other2"])
+async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str) -> None:
+    """It skips the entries of other volumes, and gets the counters from its source."""
+    cluster = Cluster(7, steps=10)
+    cluster.groups[1].index, target = 1_000_000, cluster.groups[2]
+    await cluster.move()
+    volume = reads.volume_by_name(target.txn, name).id
+    whole, part = Group(2), Group(2)
+    whole.txn, part.txn, begun = copy.deepcopy(target.txn), copy.deepcopy(target.txn), len(target.entries)
+    list(volumes.keep_only(part.txn, [volume]))
+    for _ in range(2):
+        cluster.groups[1].index += 1_000_000
+        await cluster.move()
+    for entry in target.entries[begun:]:
+        if entry.volume in (volumes.CLUSTER, volume):
+            volumes.set_counters(part.txn, volumes.counters(whole.txn))
+            assert machine.apply(part.txn, entry) == machine.apply(whole.txn, entry)
+        else:
+            machine.apply(whole.txn, entry)
+    assert part.keys_of(volume) == target.keys_of(volume)

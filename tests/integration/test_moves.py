@@ -1,0 +1,249 @@
+"""`keelfs volume move` between real servers, under real mounts. tests/core/test_core_moves.py has the faults at each step."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import json
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from keelfs.base.errors import ClientError
+from keelfs.protos import changelog_pb2
+from tests.cluster import VOLUME, Cluster
+from tests.waiting import let_pass, wait_for
+
+pytestmark = pytest.mark.fuse
+
+PAUSE_MAX_S = 2.0
+FIO = "fio --name=v --size=16m --bs=64k --rw=randwrite --verify=crc32c --verify_fatal=1 --fsync=16 --output-format=terse"
+GIT = (
+    "echo $RANDOM > file$((RANDOM % 50)) && git add -A && git -c user.name=a -c user.email=a@b commit -q --allow-empty -m more "
+    "&& git fsck --strict --no-dangling && git gc -q"
+)
+
+
+def move(cluster: Cluster, group: int) -> None:
+    assert f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group).stderr
+    with cluster.admin() as client:
+        assert client.volume(VOLUME).group == group
+
+
+def is_locked(path: Path) -> bool:
+    with path.open("r+b") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def require_sound(cluster: Cluster) -> None:
+    """gc deletes nothing that a file needs, and no group keeps anything of a volume that has left."""
+    cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
+    assert json.loads(cluster.keelfs("fsck", f"keel://{cluster.address}", "--deep", "--json").stdout)["clean"]
+
+
+@contextlib.contextmanager
+def repeating(*steps: object) -> Iterator[list[float]]:
+    """Call each step again and again in a thread of its own. Gives the seconds that each call of the first has taken."""
+    stop, took_s = threading.Event(), list[float]()
+
+    def repeat(step: object) -> None:
+        assert callable(step)
+        while not stop.is_set():
+            began_s = time.monotonic()
+            step()
+            if step is steps[0]:
+                took_s.append(time.monotonic() - began_s)
+
+    with ThreadPoolExecutor(len(steps)) as threads:
+        running = [threads.submit(repeat, step) for step in steps]
+        try:
+            yield took_s
+        finally:
+            stop.set()
+        for one in running:
+            one.result()
+
+
+class Echo:
+    """Each call changes a file on one mount, and requires the other to show that."""
+
+    def __init__(self, one: Path, other: Path) -> None:
+        self._one, self._other, self.count = one / "echo", other / "echo", 0
+        self._one.mkdir()
+
+    def __call__(self) -> None:
+        self.count += 1
+        (self._one / "next").write_text(str(self.count))
+        (self._one / "next").rename(self._one / "count")
+        assert (self._other / "count").read_text() == str(self.count)
+
+
+def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 1)
+        one, other = cluster.mount("one"), cluster.mount("other")
+        data = os.urandom(1 << 20)
+        for name in ("kept", "unlinked", "locked"):
+            (one / name).write_bytes(data)
+        cluster.keelfs("snapshot", "create", one, "then")
+        owner = (home / "objects" / VOLUME / "shared" / "owner").read_bytes()
+        with (one / "unlinked").open("rb") as unlinked, (one / "locked").open("r+b") as locked:
+            (one / "unlinked").unlink()
+            fcntl.flock(locked, fcntl.LOCK_EX)
+            with repeating(Echo(one, other)):
+                move(cluster, 2)
+                assert (home / "objects" / VOLUME / "shared" / "owner").read_bytes() == owner
+                require_sound(cluster)
+                move(cluster, 1)
+            assert is_locked(other / "locked")
+            assert os.fstat(unlinked.fileno()).st_nlink == 0
+            assert unlinked.read() == data
+        assert (other / ".snapshots" / "then" / "unlinked").read_bytes() == data
+        before = len(cluster.objects("*_1048576"))
+        cluster.keelfs("snapshot", "delete", one, "then")
+        wait_for(lambda: len(cluster.objects("*_1048576")) == before - 1, "the deletion of the unlinked file's object")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(home: Path, nodes: int) -> None:
+    with Cluster(home, nodes, groups=2) as cluster:
+        cluster.start("--group", 1)
+        follower = next((node.listen for node in cluster.plan.nodes if node.name != cluster.leader()), "auto")
+        one, other = cluster.mount("one"), cluster.mount("other", "--prefer-node", follower)
+        for name in ("fio", "git"):
+            (one / name).mkdir()
+        subprocess.run(["git", "init", "-q"], cwd=one / "git", check=True)
+        for number in range(2000):
+            (one / f"file{number}").write_bytes(b"small")
+        (other / "probe").touch()
+
+        def probe() -> None:
+            with (other / "probe").open("r+b") as file:  # the servers have to log a lock
+                fcntl.flock(file, fcntl.LOCK_EX)
+            assert is_locked(other / "file0")
+            let_pass(0.01, "the probe must not be the load")
+
+        def fio() -> None:
+            subprocess.run(FIO.split(), cwd=one / "fio", check=True, stdout=subprocess.DEVNULL)
+
+        def git() -> None:
+            subprocess.run(["bash", "-c", GIT], cwd=one / "git", check=True)
+
+        with (one / "file0").open("r+b") as locked:
+            fcntl.flock(locked, fcntl.LOCK_EX)
+            with repeating(probe, fio, git, echo := Echo(one, other)) as took_s:
+                for group in [2, 1] * 10:
+                    move(cluster, group)
+                    wait_for(lambda count=echo.count: echo.count > count + 5, "work between the moves")  # type: ignore[misc]
+        print(f"{len(took_s)} probes; the longest took {[round(one, 2) for one in sorted(took_s)[-5:]]} s")
+        assert max(took_s) <= PAUSE_MAX_S
+        require_sound(cluster)
+
+
+@pytest.mark.soak
+def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path) -> None:
+    with Cluster(home, 3, groups=3) as cluster:
+        cluster.start("--group", 2)
+        one, other = cluster.mount("one"), cluster.mount("other")
+        for number in range(3000):
+            (one / f"file{number}").write_bytes(b"small")
+        with (one / "file0").open("r+b") as locked, cluster.admin() as client, repeating(Echo(one, other)):
+            fcntl.flock(locked, fcntl.LOCK_EX)
+            for turn, group in enumerate([3, 2] * 6):
+                victim = 2 + turn // 2 % 2
+                leader = wait_for(lambda victim=victim: client.of_group(victim).members().leader, "a leader")  # type: ignore[misc]
+                pid = wait_for(lambda leader=leader, victim=victim: cluster.group_pid(leader, victim))  # type: ignore[misc]
+                client.move_volume(VOLUME, group)
+                let_pass(0.15 * turn, "the move gets to another step")
+                os.kill(pid, signal.SIGKILL)
+                wait_for(lambda group=group: not cluster.keelfs(*_move(cluster, group), check=False).returncode)  # type: ignore[misc]
+                assert is_locked(other / "file0")
+                cluster.healthy()
+        require_sound(cluster)
+
+
+def _move(cluster: Cluster, group: int) -> tuple[object, ...]:
+    return "volume", "move", cluster.url, "--group", group
+
+
+@pytest.mark.soak
+def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_cannot(home: Path) -> None:
+    with Cluster(home, groups=3) as cluster, cluster.admin() as client:
+        cluster.start("--group", 1)
+        mount, target = cluster.mount("mnt"), wait_for(lambda: cluster.group_pid("n1", 2))
+        assert "there is no Raft group 9" in cluster.keelfs(*_move(cluster, 9), check=False).stderr
+        with pytest.raises(ClientError, match="upgrade `keelfs`"):
+            list(client.slices_in_use())
+        os.kill(target, signal.SIGSTOP)
+        try:
+            assert client.move_volume(VOLUME, 2).phase == "copying"
+            (mount / "file").write_bytes(os.urandom(1 << 20))
+            for words in (("gc", cluster.url), ("volume", "destroy", cluster.url, "--yes", "--force"), _move(cluster, 3)):
+                assert "is moving to" in cluster.keelfs(*words, check=False).stderr
+            assert "is in Raft group 1" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
+            move(cluster, 3)
+        finally:
+            os.kill(target, signal.SIGCONT)
+        move(cluster, 2)
+        require_sound(cluster)
+
+
+@pytest.mark.soak
+def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster, cluster.admin() as client:
+        cluster.start("--group", 1, "--trash-days", 1)
+        mount, data = cluster.mount("mnt"), os.urandom(1 << 20)
+        (mount / "file").write_bytes(data)
+        (mount / "removed").write_bytes(data)
+        (mount / "removed").unlink()
+        cluster.keelfs("volume", "backup", "run", cluster.url)
+        cluster.keelfs("volume", "dump", cluster.url, home / "dump")
+        cluster.keelfs("volume", "load", home / "dump", cluster.url_of("copy"))
+        changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, now=True))
+        next(changes)
+        move(cluster, 2)
+        with pytest.raises(ClientError, match="has moved to another Raft group"):
+            list(changes)
+
+        assert "removed" in cluster.keelfs("trash", "list", cluster.url).stdout
+        cluster.keelfs("trash", "restore", mount / "removed")
+        assert (mount / "removed").read_bytes() == data
+        for words in (("volume", "backup", "run"), ("compact",), ("volume", "claim"), ("fsck",)):
+            cluster.keelfs(*words, cluster.url)
+        # The store's record now has the addresses of group 2, and still the id of group 1.
+        adopted = cluster.keelfs("volume", "load", home / "dump", cluster.url_of("thief"), "--adopt", check=False)
+        assert "uses these objects" in adopted.stderr
+        with Cluster(_made(home / "stranger")) as stranger:
+            stranger.server.start()
+            adopted = stranger.keelfs("volume", "load", home / "dump", stranger.url, "--adopt", check=False)
+            assert "still exists" in adopted.stderr
+        (mount / "file").unlink()
+        require_sound(cluster)
+        assert (cluster.mount("copy", url=cluster.url_of("copy")) / "file").read_bytes() == data
+        cluster.keelfs("volume", "set", cluster.url, "--store", f"file://{home}/new")
+        cluster.keelfs("fsck", cluster.url, "--deep")
+        cluster.unmount("mnt")
+        cluster.keelfs("volume", "destroy", cluster.url, "--yes", "--force")
+        with pytest.raises(ClientError) as gone:
+            client.volume(VOLUME)
+        assert gone.value.errno == errno.ENOENT
+        cluster.keelfs("format", cluster.url, "--store", f"file://{home}/third", "--group", 1)
+        move(cluster, 2)
+
+
+def _made(directory: Path) -> Path:
+    directory.mkdir()
+    return directory
