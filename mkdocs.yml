@@ -137,6 +137,7 @@ nav:
           - internals/snapshots.md
           - internals/proxies.md
           - internals/moves.md
+          - internals/groups.md
           - internals/prefetching.md
           - internals/invariants.md
           - internals/decisions/README.md

@@ -64,6 +64,8 @@ def _open_channel(address: str, pem: PemBytes | None) -> grpc.aio.Channel:
         ("grpc.max_receive_message_length", _BATCH_BYTES_MAX),
         ("grpc.max_send_message_length", -1),
         ("grpc.enable_http_proxy", 0),
+        ("grpc.initial_reconnect_backoff_ms", 200),
+        ("grpc.max_reconnect_backoff_ms", 1000),  # by default, a node that is back is not tried for up to two minutes
     ]
     if pem is None:
         return grpc.aio.insecure_channel(address, options=options)
