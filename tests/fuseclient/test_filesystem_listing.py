@@ -11,6 +11,7 @@ from local_mount import USER, mount
 from test_filesystem_names import answer, at_once, make
 
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.session.events import LOST
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -190,3 +191,20 @@ async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(
         cookie = items[:32][-1].cookie
     assert seen == 100_000
     assert time.perf_counter() - started < 10  # it takes half a second; quadratic work would take minutes
+
+
+@pytest.mark.parametrize("cause", ["a lost stream", "another reader"])
+async def test_a_listing_does_not_end_early_if_its_cache_is_dropped_while_it_fetches_attributes(
+    fs: FileSystem, meta: LocalMeta, cause: str
+) -> None:
+    expected = [b"n%d" % n for n in range(100)]
+    meta.populate(ROOT, expected)
+    found = await walk(fs, ROOT)
+    fs.cache.attrs.clear()
+    fh = fs.listings.opendir(ROOT, USER).fh
+    fetching = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fh, found[51].cookie, plus=True)))
+    if cause == "a lost stream":
+        fs.reset(LOST)
+    else:
+        fs.cache.dirs.at(ROOT).relist()
+    assert names(await fetching)[:3] == expected[50:53]

@@ -146,7 +146,7 @@ class Listings:
         if directory.exact and directory.covers(cookie):
             items, lacking = self._serve(handle, directory, cookie, plus)
             if lacking:
-                return self._relearn(handle, directory, cookie)
+                return self._relearn(handle, cookie)
             if items or directory.cursor == END:
                 return items
         return self._read_on(handle, cookie, plus)
@@ -198,15 +198,14 @@ class Listings:
             self._dirs.close_window(handle.window)
             handle.window = None
 
-    async def _relearn(self, handle: DirHandle, directory: Directory, cookie: int) -> Sequence[DirItem]:
+    async def _relearn(self, handle: DirHandle, cookie: int) -> Sequence[DirItem]:
         """Fetch missing attributes of known entries with one request, instead of one for each."""
         tick = self._attrs.tick
-        response = await self._meta.read(page_request(directory.ino, cookie, self._page_entries))
+        response = await self._meta.read(page_request(handle.ino, cookie, self._page_entries))
         for entry in response.entries:
             if entry.attr:
                 self._learn(entry.ino, entry.attr, tick)
-        items, _ = self._serve(handle, directory, cookie, True)
-        return items
+        return await self._read_on(handle, cookie, True)  # the cached listing may be gone by now
 
     async def by_name(self, ino: int, start: bytes, limit: int) -> tuple[list[DirItem], bytes | None] | None:
         """A page in name order (core/name_order.py), which is not cached, and the start of the next one, if any. Some entries
