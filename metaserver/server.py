@@ -153,15 +153,7 @@ class Server:
         self._replicator, self._cluster = make_replication(config, self._applier)
 
         # What the node does while it leads.
-        trust = Trust(config.tls, self._time.earliest_s)
-        self.policy: Final = Policy(
-            self.store,
-            self._node_names,
-            self._time.earliest_s,
-            self._time.latest_s,
-            trust=trust,
-            has_grants=lambda: config.group == catalog.FIRST or catalog.exists(self.store),
-        )
+        self.policy: Final = self._policy()
         self.resources = resources = self._resources()
         self._leadership = Leadership(resources, self._applier, self._cluster, self._role_change.set)
         self._verification: SelfVerification | None = None
@@ -225,6 +217,17 @@ class Server:
         )
         made.open(Point(store.index_applied, store.digest), reads.sessions(store))
         return made
+
+    def _policy(self) -> Policy:
+        config, now = self.config, self._time
+        return Policy(
+            self.store,
+            self._node_names,
+            now.earliest_s,
+            now.latest_s,
+            trust=Trust(config.tls, now.earliest_s),
+            has_grants=lambda: config.group == catalog.FIRST or catalog.exists(self.store),
+        )
 
     def _resources(self) -> ServerResources:
         return ServerResources(

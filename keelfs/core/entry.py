@@ -9,19 +9,24 @@ from __future__ import annotations
 
 import enum
 import json
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar, dataclass_transform
+from dataclasses import field
+from typing import Final, NamedTuple
 
+from keelfs.core.cluster_entry import AddGrant as AddGrant
+from keelfs.core.cluster_entry import EndMirror as EndMirror
+from keelfs.core.cluster_entry import Fence as Fence
+from keelfs.core.cluster_entry import ForgetMirror as ForgetMirror
+from keelfs.core.cluster_entry import JoinCatalog as JoinCatalog
+from keelfs.core.cluster_entry import MirrorStore as MirrorStore
+from keelfs.core.cluster_entry import NoteMirror as NoteMirror
+from keelfs.core.cluster_entry import RaiseFormat as RaiseFormat
+from keelfs.core.cluster_entry import RevokeGrant as RevokeGrant
+from keelfs.core.cluster_entry import SetGroup as SetGroup
+from keelfs.core.cluster_entry import SetPlace as SetPlace
+from keelfs.core.cluster_entry import SkipNumbers as SkipNumbers
+from keelfs.core.cluster_entry import value as _value
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
 from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, Inode, KeyChange, Limits
-
-_T = TypeVar("_T")
-
-
-@dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def _value(cls: type[_T]) -> type[_T]:
-    """A frozen dataclass for the type checker. At run time nothing enforces it, so making one takes a third of the time."""
-    return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
 class SetAttrValid(enum.IntFlag):
@@ -408,58 +413,6 @@ class OpenSession:
 
 
 @_value
-class AddGrant:
-    grant_json: str
-
-
-@_value
-class RevokeGrant:
-    """The grant of `name` with this subject; without a role, all its grants."""
-
-    name: str
-    role: str = ""
-    volume_name: str = ""
-    path: bytes = b""
-
-
-@_value
-class SkipNumbers:
-    """Skip slice numbers; at a fork of the state, inode and session numbers too (cluster/forks.py)."""
-
-    distance: int
-    is_fork: bool = False
-
-
-@_value
-class RaiseFormat:
-    format: int
-
-
-@_value
-class SetGroup:
-    """The fields of a Group (cluster/catalog.py)."""
-
-    number: int
-    nodes: tuple[str, ...]
-    founder: str
-    draining: bool
-
-
-@_value
-class SetPlace:
-    name: str
-    group: int
-    moves: int
-    how: int  # a catalog.How
-
-
-@_value
-class JoinCatalog:
-    group: int
-    counters: tuple[int, ...]  # of the first group
-
-
-@_value
 class CloseSession:
     session: int
     expired: bool
@@ -565,33 +518,6 @@ class MirrorRecord(NamedTuple):
 
 
 @_value
-class EndMirror:
-    """Stop mirroring: the cluster replaces its source. `cluster` is its own id, `source` the addresses of the source's
-    nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
-    `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
-    there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum."""
-
-    cluster: str = ""
-    source: str = ""
-    index: int = 0
-    digest: bytes = b""
-    store: str = ""
-    whole: bool = False
-    only: tuple[str, ...] = ()
-    spread: int = 0
-
-
-@_value
-class MirrorStore:
-    """A mirror's own object store. It holds all data that the source's records up to `index` refer to; 0 = the store is new."""
-
-    url: str  # empty = the mirror has no store of its own
-    index: int = 0
-    now_ns: int = 0
-    only: tuple[str, ...] = ()  # for a new store: the volumes whose data is copied to it; empty = all
-
-
-@_value
 class TurnMirror:
     """Follow another cluster, which has replaced the source. `entry` and `digest` are those of its record of the
     promotion; `payload` is the encoded entry."""
@@ -601,34 +527,6 @@ class TurnMirror:
     digest: bytes
     payload: bytes
     entry: Entry
-
-
-@_value
-class NoteMirror:
-    """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
-
-    cluster: str
-    source: str  # the admin addresses of its nodes, separated by commas
-    index: int
-    now_ns: int
-    node: str = ""  # the identity that has reported this
-
-
-@_value
-class ForgetMirror:
-    cluster: str
-
-
-@_value
-class Fence:
-    """Another cluster has replaced this one in `epoch`. It has the records up to `index`; 0 = all before this entry."""
-
-    epoch: int
-    cluster: str
-    source: str
-    index: int
-    digest: bytes
-    clients: str = ""  # where its nodes serve clients
 
 
 @_value
