@@ -58,6 +58,7 @@ nav:
           - guides/install.md
           - guides/clouds.md
           - guides/share-a-directory.md
+          - guides/junctions.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/kubernetes.md
@@ -84,6 +85,7 @@ nav:
           - concepts/clocks.md
       - Data:
           - concepts/quotas.md
+          - concepts/junctions.md
           - concepts/trash.md
           - concepts/snapshots.md
           - concepts/clones.md

@@ -32,6 +32,8 @@ from keelfs.base.log import get_logger
 from keelfs.client.assembly import (
     CONSISTENCY,
     ClientConfig,
+    DataParts,
+    cross_junctions,
     enable_set_aside,
     follow_settings,
     keep_session,
@@ -44,6 +46,8 @@ from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.junctions.routing import Junctions
+from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
@@ -55,6 +59,7 @@ from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.client.statistics import endpoint
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.statistics.reports import Reporter, Statistics
+from keelfs.client.volume_url import following
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens
@@ -177,9 +182,15 @@ async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> M
     pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
     router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
-    connect = MetaClient.connect if config.worker is None else config.worker.connect
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
-    return await connect(config.url, name, access=config.access, options=attach, router=router, node=config.node)
+    if config.worker is not None:  # its successor would resume the session at the URL as given, so it follows no junction
+        return await config.worker.connect(
+            config.url, name, access=config.access, options=attach, router=router, node=config.node
+        )
+    return await following(
+        config.url,
+        partial(MetaClient.connect, name=name, access=config.access, options=attach, router=router, node=config.node),
+    )
 
 
 async def _serve_parts(
@@ -189,6 +200,8 @@ async def _serve_parts(
     worker = config.worker
     meta = await _connect(config, options)
     keep_session(meta, config.access, stack)
+    if meta.url != config.url:  # commands find the volume by the mount's source
+        config = replace(config, url=meta.url, source="")
     is_read_only = config.mounts or options.read_only  # the terms cannot change a mount that another process has made
     config = config.under(meta.terms)
     skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
@@ -221,6 +234,8 @@ async def _serve_parts(
     if skips_opens:
         operations = SnapshotCalls(files, meta)
     await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)
+    if not skips_opens:
+        operations = _with_attached(config, options, VolumeClient(meta, files, operations), parts, stack)
     # Not later: once it is mounted, a look at the mountpoint would wait for this process.
     watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None else None
 
@@ -232,10 +247,32 @@ async def _serve_parts(
         ready()
 
     serving = _DRIVERS[config.driver](config, options, operations, meter)
-    async with serving as driver, _passthrough(config, meta, data, files, driver):
+    async with serving as driver, _passthrough(config, meta, data, files, driver, operations):
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
     return files
+
+
+def _with_attached(
+    config: MountConfig,
+    options: kernel_mount.MountOptions,
+    top: VolumeClient,
+    parts: DataParts,
+    stack: contextlib.AsyncExitStack,
+) -> Junctions:
+    async def adapt(meta: MetaClient, files: FileSystem) -> Operations:
+        if meta.settings.acl and options.default_permissions and not top.files.acl:
+            why = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
+            raise ClientError(why, exit_code=ExitCode.USAGE)
+        await _require_outside(config, meta.settings)
+        squash = config.under(meta.terms).squash
+        return files if squash.who == "none" else SquashedCalls(files, squash)
+
+    # A successor would have neither the sessions of attached volumes nor their written data.
+    refusal = "" if config.worker is None else "a mount with takeover crosses no junction"
+    return cross_junctions(
+        config, top, parts, stack, read_only=options.read_only, sync=options.sync, refusal=refusal, adapt=adapt
+    )
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
@@ -376,7 +413,7 @@ async def _kernel_driver(
 
 
 def _passthrough(
-    config: MountConfig, meta: MetaClient, data: StoreDataPath, files: FileSystem, driver: Driver
+    config: MountConfig, meta: MetaClient, data: StoreDataPath, files: FileSystem, driver: Driver, operations: Operations
 ) -> contextlib.AbstractAsyncContextManager[None]:
     if not isinstance(driver, KernelDriver):
         return contextlib.nullcontext()
@@ -384,7 +421,8 @@ def _passthrough(
     is_near = is_local(meta.settings.mirror_store or meta.settings.store_url)
     read_bytes = config.passthrough_bytes if is_near else config.cache.limit_bytes
     limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted, config.cache.free_share)
-    return passing_through(files, driver, MetaSliceService(meta), limits, config.cache.directories[0], config.worker)
+    wrap = operations.wrap if isinstance(operations, Junctions) else driver.wrap
+    return passing_through(files, driver, wrap, MetaSliceService(meta), limits, config.cache.directories[0], config.worker)
 
 
 async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None:

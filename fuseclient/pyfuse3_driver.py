@@ -43,6 +43,7 @@ from keelfs.core.inode.acl import ACCESS
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.replies import is_set_id
+from keelfs.protos.attr_layout import JUNCTION
 from keelfs.protos.lease_times import CACHED_S
 
 try:
@@ -145,7 +146,7 @@ class Adapter(pyfuse3.Operations):
         made.st_ctime_ns = f.ctime_s * _NS + f.ctime_nsec
         made.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
         made.entry_timeout = self._operations.entry_ttl_s
-        made.attr_timeout = 0 if is_set_id(attr) else self._operations.attr_ttl_s
+        made.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
         if not self.notifications.may_cache:
             made.entry_timeout = made.attr_timeout = 0
         return made

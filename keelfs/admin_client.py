@@ -28,7 +28,7 @@ import grpc
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
-from keelfs.client.volume_url import Address, parse_address
+from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protos import (
     activity_pb2,
@@ -327,6 +327,17 @@ class AdminClient:
     def summary(self, volume: str, *, path: bytes, ino: int, depth: int, entries: int) -> admin_pb2.SummaryReply:
         request = admin_pb2.SummaryRequest(volume=volume, path=path, ino=ino, depth=depth, entries=entries)
         return self._call("Summary", request, timeout_s=_WHOLE_TREE_S, reads=True)  # type: ignore[no-any-return]
+
+    # junctions
+
+    def set_junction(self, volume: str, path: bytes, target: str) -> None:
+        """Attach the volume `target` at a path. An empty `target` detaches."""
+        self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target))
+
+    def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
+        """The volume's own junctions below a directory, by path."""
+        pages = self._pieces("ListJunctions", admin_pb2.ListJunctionsRequest(volume=volume, path=path))
+        return sorted((one for page in pages for one in page.junctions), key=lambda one: one.path)
 
     # grants
 
@@ -664,6 +675,8 @@ class AdminClient:
         text = _CALL_NAME.sub("this", (details or code.name).removeprefix(f"{name}: "))
         shown = f"{text} ({name})" if name else text
         told = ClientError(shown, exit_code=_EXIT.get(code, ExitCode.FAILURE), errno=value)
+        if "keelfs-junction" in trailers:
+            told = BelowJunction(shown, trailers["keelfs-junction"])
         reason = trailers.get("keelfs-reason", "")
         again = code is grpc.StatusCode.UNAVAILABLE and (reason in _NOT_DONE or (reads and reason == "no-quorum"))
         return _NotHere(told, trailers.get("keelfs-leader", "") if again else None)

@@ -125,6 +125,16 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
                 _registered_method=True)
+        self.SetJunction = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetJunction',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Junction.FromString,
+                _registered_method=True)
+        self.ListJunctions = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/ListJunctions',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListJunctionsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.JunctionPage.FromString,
+                _registered_method=True)
         self.Checkpoint = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Checkpoint',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
@@ -380,6 +390,18 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Summary(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetJunction(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListJunctions(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -677,6 +699,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Summary,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.SerializeToString,
+            ),
+            'SetJunction': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetJunction,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Junction.SerializeToString,
+            ),
+            'ListJunctions': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListJunctions,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListJunctionsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.JunctionPage.SerializeToString,
             ),
             'Checkpoint': grpc.unary_unary_rpc_method_handler(
                     servicer.Checkpoint,
@@ -1310,6 +1342,60 @@ class Admin:
             '/keelfs.admin.v1.Admin/Summary',
             keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetJunction(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/SetJunction',
+            keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Junction.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListJunctions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ListJunctions',
+            keelfs_dot_protos_dot_admin__pb2.ListJunctionsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.JunctionPage.FromString,
             options,
             channel_credentials,
             insecure,

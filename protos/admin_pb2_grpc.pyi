@@ -52,6 +52,8 @@ class AdminStub:
     GetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]
     ListQuotas: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]
     Summary: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]
+    SetJunction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.Junction]
+    ListJunctions: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListJunctionsRequest, _admin_pb2.JunctionPage]
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]
     NoteStall: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]
     """from a node to the others"""
@@ -135,6 +137,8 @@ class AdminAsyncStub(AdminStub):
     GetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
     ListQuotas: _aio.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]  # type: ignore[assignment]
     Summary: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]  # type: ignore[assignment]
+    SetJunction: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.Junction]  # type: ignore[assignment]
+    ListJunctions: _aio.UnaryStreamMultiCallable[_admin_pb2.ListJunctionsRequest, _admin_pb2.JunctionPage]  # type: ignore[assignment]
     Checkpoint: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]  # type: ignore[assignment]
     NoteStall: _aio.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]  # type: ignore[assignment]
     """from a node to the others"""
@@ -323,6 +327,20 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SummaryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SummaryReply, _abc.Awaitable[_admin_pb2.SummaryReply]]: ...
+
+    @_abc_1.abstractmethod
+    def SetJunction(
+        self,
+        request: _admin_pb2.SetJunctionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.Junction, _abc.Awaitable[_admin_pb2.Junction]]: ...
+
+    @_abc_1.abstractmethod
+    def ListJunctions(
+        self,
+        request: _admin_pb2.ListJunctionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_admin_pb2.JunctionPage], _abc.AsyncIterator[_admin_pb2.JunctionPage]]: ...
 
     @_abc_1.abstractmethod
     def Checkpoint(

@@ -30,7 +30,7 @@ so a client hands them on without touching them. What follows is ours.
     120     u32   flags        bit 0 (NO_XATTRS): the inode has no extended attributes; bits 8 to 31: how much of `blocks` is
                                charged for extended attributes, in units of 4 KiB; the rest is reserved, 0
     124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED):
-                               an entry of the trash, so it still exists although its nlink is 0
+                               an entry of the trash, so it still exists although its nlink is 0. Bit 29: a junction
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ FUSE_ATTR_BYTES: Final = 88
 BLKSIZE: Final = 4096
 NO_XATTRS: Final = 1
 TRASHED: Final = 1 << 30
+JUNCTION: Final = 1 << 29
 ATTRIBUTES_SHIFT: Final = 8
 VERSION_SHIFT: Final = 20
 

@@ -500,6 +500,7 @@ class End(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     STAYS_FIELD_NUMBER: _builtins.int
     REFERRAL_FIELD_NUMBER: _builtins.int
+    JUNCTION_FIELD_NUMBER: _builtins.int
     code: Global___End.Code.ValueType
     reason: _builtins.str
     detail: _builtins.str
@@ -512,6 +513,8 @@ class End(_message.Message):
     """with "stalled": the id of the request that fails with EIO, and must not be sent again"""
     stays: _builtins.bool
     """the connection stays open, and the client sends its next `attach` on it, without a preface"""
+    junction: _builtins.str
+    """with "junction": the volume, the attached volume, and the junction's path in hex, joined by "/" """
     @_builtins.property
     def referral(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """with "elsewhere": the nodes of the Raft group to ask, host:port each"""
@@ -527,10 +530,11 @@ class End(_message.Message):
         request: _builtins.int = ...,
         stays: _builtins.bool = ...,
         referral: _abc.Iterable[_builtins.str] | None = ...,
+        junction: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "errno", b"errno", "leader", b"leader", "reason", b"reason", "referral", b"referral", "request", b"request", "stays", b"stays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "detail", b"detail", "errno", b"errno", "junction", b"junction", "leader", b"leader", "reason", b"reason", "referral", b"referral", "request", b"request", "stays", b"stays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -97,6 +97,7 @@ class Item(_message.Message):
     LEAVE_VOLUME_FIELD_NUMBER: _builtins.int
     RECEIVE_VOLUME_FIELD_NUMBER: _builtins.int
     RAISE_NUMBERS_FIELD_NUMBER: _builtins.int
+    SET_JUNCTION_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """0 = the service itself"""
     seq: _builtins.int
@@ -173,6 +174,8 @@ class Item(_message.Message):
     def receive_volume(self) -> Global___ReceiveVolume: ...
     @_builtins.property
     def raise_numbers(self) -> Global___RaiseNumbers: ...
+    @_builtins.property
+    def set_junction(self) -> Global___SetJunction: ...
     def __init__(
         self,
         *,
@@ -214,12 +217,13 @@ class Item(_message.Message):
         leave_volume: Global___LeaveVolume | None = ...,
         receive_volume: Global___ReceiveVolume | None = ...,
         raise_numbers: Global___RaiseNumbers | None = ...,
+        set_junction: Global___SetJunction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_group", b"set_group", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_group", b"set_group", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format", "skip_numbers", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format", "skip_numbers", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "set_junction"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -526,6 +530,31 @@ class SetVolume(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetVolume: _TypeAlias = SetVolume  # noqa: Y015
+
+@_typing.final
+class SetJunction(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    parent: _builtins.int
+    name: _builtins.bytes
+    target: _builtins.str
+    def __init__(
+        self,
+        *,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        target: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "parent", b"parent", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetJunction: _TypeAlias = SetJunction  # noqa: Y015
 
 @_typing.final
 class SetQuota(_message.Message):

@@ -107,6 +107,14 @@ def _rename(w: Inputs) -> Iterator[None]:
     w.tenant.do("rename", parent=one, name=last, parent2=other, name2=last, flags=ops.RENAME_EXCHANGE, cred=CRED)
 
 
+def _junctions(w: Inputs) -> Iterator[None]:
+    path = _WIDE + b"/" + w.name()
+    yield
+    w.admin.call("Admin.SetJunction", volume=VOLUME, path=path, target="other")
+    w.admin.call("Admin.ListJunctions", volume=VOLUME)
+    w.admin.call("Admin.SetJunction", volume=VOLUME, path=path)
+
+
 def _resolve(w: Inputs) -> Fields:
     chain = list(w.numbers(ops.LEASE_INODES, min(w.depth - 1, wire.PATH_BYTES_MAX // 2)))
     pairs = itertools.pairwise([w.top, *chain])
@@ -471,6 +479,7 @@ WORST: Final[dict[str, Row]] = {
     **_rows(
         "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})
     ),
+    **_rows("Admin.SetJunction SetJunction Admin.ListJunctions", _junctions),
     "Admin.GetQuota": _once("Admin.GetQuota", lambda w: {"volume": VOLUME, "number": w.bottom}),
     "Admin.ListQuotas": _in_volume("Admin.ListQuotas", all=True),
     "Admin.Summary": _in_volume("Admin.Summary", depth=summaries.DEPTH_MAX, entries=summaries.ENTRIES_MAX),

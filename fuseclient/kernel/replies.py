@@ -17,6 +17,7 @@ from keelfs.base.buffers import Buffer
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, DirItem, LockRange, Opened, StatFs
 from keelfs.fuseclient.kernel import protocol as p
+from keelfs.protos.attr_layout import JUNCTION
 
 _HEADER = p.OUT_HEADER.pack
 _OPEN = p.OPEN_OUT.pack
@@ -135,6 +136,8 @@ def _open_flags(file: Opened) -> int:
 _TYPE_AT = 61
 _DIRECTORY = 0x40
 _GENERATION = slice(112, 120)
+#: The flag of attributes that only stand in for those of an attached volume (client/junctions/routing.py).
+_JUNCTION_AT, _JUNCTION = 127, JUNCTION >> 24
 #: The values of that byte for regular files with set-id bits.
 _SET_ID = frozenset((stat.S_IFREG | bits) >> 8 for bits in range(0, 0o10000, 0o400) if bits & (stat.S_ISUID | stat.S_ISGID))
 
@@ -169,6 +172,7 @@ class Replies:
         # After the node id come the generation and the lifetimes. Inode numbers are never reused, so the generation is 0 except
         # for directories: a removed one may be restored from the trash, and the kernel would still treat it as removed.
         self._lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, directory, entry_nsec, directory_nsec)[16:]
+        self._junction_lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, 0, entry_nsec, 0)[16:]
         self._entry_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[8:]
         self._set_id_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, 0, entry_nsec, 0)[8:]
         self._attr_head: bytes = p.ATTR_OUT_HEAD.pack(attr, attr_nsec)
@@ -194,7 +198,7 @@ class Replies:
         """The part of an entry between its node id and its attributes."""
         kind = raw[_TYPE_AT]
         if kind & 0xF0 == _DIRECTORY:
-            return raw[_GENERATION] + self._lifetimes
+            return raw[_GENERATION] + (self._junction_lifetimes if raw[_JUNCTION_AT] & _JUNCTION else self._lifetimes)
         if kind in _SET_ID:
             self.set_id.add(int.from_bytes(raw[:8], "little"))
             return self._set_id_rest

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import Operations
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
@@ -32,12 +33,14 @@ _log = get_logger(__name__)
 async def passing_through(
     files: FileSystem,
     driver: KernelDriver,
+    wrap: Callable[[Callable[[Operations], Operations]], None],
     slices: MetaSliceService,
     limits: CopyLimits,
     cache_dir: Path,
     worker: Worker | None,
 ) -> AsyncIterator[None]:
-    """Enter this before the first request. After an exception the copies stay, for the next worker."""
+    """Enter this before the first request. After an exception the copies stay, for the next worker. `wrap` replaces the
+    operations of `files`."""
     records = PassthroughNotes(None if worker is None else worker.records.notes)
     directory = _directory(records, limits, cache_dir, continues=worker is not None and worker.continues)
     if directory is None:
@@ -45,7 +48,7 @@ async def passing_through(
         return
     parts = Parts(files.cache, files.io, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
     copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
-    driver.wrap(lambda inner: PassthroughCalls(inner, files, copies))
+    wrap(lambda inner: PassthroughCalls(inner, files, copies))
     await copies.start()
     yield
     files.has_lost |= not await copies.close()

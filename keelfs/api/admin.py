@@ -84,8 +84,8 @@ class Watch:
 
     _source: changes.Changes
 
-    def __init__(self, shown: AnyPath, top: bytes) -> None:
-        self._shown, self._top = shown, top
+    def __init__(self, shown: AnyPath, top: bytes, junction: bytes) -> None:
+        self._shown, self._top, self._junction = shown, top, junction
         self._client: AdminClient | None = None
         self._next: asyncio.Future[changes.Change | None] | None = None  # it outlasts a cancelled call
         self._is_closed = False
@@ -93,9 +93,9 @@ class Watch:
         self._runner.owned.add(self)
 
     @classmethod
-    async def start(cls, config: Config, shown: AnyPath, path: bytes, after: str | None) -> Self:
-        """`path`: below the volume's root. Raises ClientError or FsError."""
-        watch = cls(shown, config.url.subdir)
+    async def start(cls, config: Config, shown: AnyPath, path: bytes, after: str | None, junction: bytes = b"") -> Self:
+        """`path`: below the volume's root. `junction`: where the volume is attached. Raises ClientError or FsError."""
+        watch = cls(shown, config.url.subdir, junction)
         try:
             await runner().run_delaying_forks(in_daemon_thread(lambda: watch._open(config, path, after)))
         except BaseException:
@@ -151,7 +151,7 @@ class Watch:
         return Change(told.op, path, path2, told.time_ns, told.identity, str(told.position), told.details)
 
     def _inside(self, path: bytes | None) -> str | None:
-        return None if path is None else path_below(self._top, path)
+        return None if path is None else path_below(self._top, self._junction + b"/" + path)
 
     def close(self) -> None:
         self._runner.start(self.aclose)

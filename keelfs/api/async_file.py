@@ -81,6 +81,7 @@ class AsyncFile:
         self.position = 0
         self._connection, self._client, self._handle = connection, client, FileHandle(client.files, ino, fh)
         self._runner = runner()
+        self._volume = client.files.client_at(ino).meta.url.volume
         self._kills_privileges = client.caller().uid != 0
         self.closed = False
 
@@ -202,7 +203,11 @@ class AsyncFile:
                 count = await writing
                 offset, done = offset + count, done + count
                 if done == data.size:
-                    return handle.files.cache.files[self.ino].data.size if self.flags & os.O_APPEND else offset
+                    return (
+                        handle.files.client_at(self.ino).files.cache.files[self.ino].data.size
+                        if self.flags & os.O_APPEND
+                        else offset
+                    )
                 await asyncio.sleep(0)
 
     @on_loop
@@ -308,6 +313,7 @@ class AsyncFile:
             if self.writable() and not self._connection.is_closed:
                 raise FsError(errno.EBADF, "only the process that has opened a file for writing can use it")
             client = await self._connection.client()
+            client.files.recall(self.ino, self._volume)
             handle = FileHandle(client.files, self.ino, await client.files.io.open_own(self.ino, os.O_DIRECT))
             if self.closed or self._client is client:  # another call was faster
                 handle.close()

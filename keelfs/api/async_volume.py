@@ -488,9 +488,12 @@ class AsyncVolume:
             paths = await self._paths()
             paths.require_writable()
             await paths.files.syncfs()
-            top, place = self._connection.config.url.subdir, None if to is None else encoded(to)
-            wanted = Wanted(top, encoded(path), os.fsencode(name), [*map(encoded, files)], place)
-            async with paths.client.second_session() as meta:
+            url, inside = await _in_volume(paths, encoded(path))
+            other, place = (url, None) if to is None else await _in_volume(paths, encoded(to))
+            if other != url:
+                raise FsError(errno.EXDEV, "a snapshot can be restored only in its own volume")
+            wanted = Wanted(url.subdir, inside, os.fsencode(name), [*map(encoded, files)], place)
+            async with paths.client.second_session(url) as meta:
                 return await restore(meta, cred_of(paths.caller), wanted)
 
     @on_loop
@@ -507,8 +510,10 @@ class AsyncVolume:
                 paths.require_writable()
             if work is not Snapshots.all:
                 await paths.files.syncfs()
-            whole = b"/" + b"/".join(filter(None, [self._connection.config.url.subdir, *way]))
-            return await work(Snapshots(paths.client.meta, cred_of(paths.caller), whole, ino))
+            top, way = await paths.last_volume([*filter(None, way)])
+            async with paths.files.using(top) as (home, root):
+                whole = b"/" + b"/".join(filter(None, [home.meta.url.subdir, *way]))
+                return await work(Snapshots(home.meta, cred_of(paths.caller), whole, root if ino == top else ino))
 
     # extended attributes and ACLs
 
@@ -605,9 +610,9 @@ class AsyncVolume:
             attr = await _directory(paths, path)
             paths.require_writable()
             await paths.files.syncfs()
-            await runner().run_delaying_forks(
-                in_daemon_thread(partial(admin.set_quota, self._connection.config, attr.ino, limits))
-            )
+            _, home, ino = await paths.files.volumes.reach(attr.ino)
+            config = replace(self._connection.config, url=home.meta.url)
+            await runner().run_delaying_forks(in_daemon_thread(partial(admin.set_quota, config, ino, limits)))
 
     @on_loop
     async def watch(self, path: AnyPath = "/", *, after: str | None = None) -> Watch:
@@ -618,8 +623,19 @@ class AsyncVolume:
             place = await paths.place(path, follow=True)
             await paths.require(place._replace(needs_directory=True).existing(), os.R_OK)
             await paths.files.syncfs()
-            way = [config.url.subdir, *place.way, b"" if place.name in DOTS else place.name]
-            return await Watch.start(config, path, b"/".join(filter(None, way)), after)
+            whole = place.way if place.name in DOTS else [*place.way, place.name]
+            top, way = await paths.last_volume(whole)
+            url = (await paths.files.volumes.reach(top))[1].meta.url
+            inside, junction = b"/".join(filter(None, [url.subdir, *way])), b"/".join(whole[: len(whole) - len(way)])
+            return await Watch.start(replace(config, url=url), path, inside, after, junction)
+
+
+async def _in_volume(paths: Paths, path: bytes) -> tuple[VolumeUrl, bytes]:
+    """The URL of the last volume on a path, and the path there."""
+    await names.found(paths, path)  # which meets the junctions on the way
+    top, below = await paths.last_volume([name for name in path.split(b"/") if name not in (b"", b".")])
+    url = (await paths.files.volumes.reach(top))[1].meta.url
+    return url, path if top == paths.files.root else b"/" + b"/".join(below)
 
 
 async def _directory(paths: Paths, path: AnyPath) -> Attr:

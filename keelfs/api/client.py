@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keelfs.api.errors import OsErrors
@@ -17,6 +18,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.assembly import (
     CONSISTENCY,
+    cross_junctions,
     enable_set_aside,
     follow_settings,
     keep_session,
@@ -25,10 +27,12 @@ from keelfs.client.assembly import (
 )
 from keelfs.client.files.access_times import NOATIME, RELATIME
 from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.timeouts import Timeouts
+from keelfs.client.volume_url import BelowJunction, following
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
@@ -43,10 +47,12 @@ _PERMITTED_MAX: Final = 10_000
 
 
 class Client:
-    """One session, with its caches and data path. Create it with `start`, on the event loop that uses it. Nothing here checks
-    permissions or resolves paths: see paths.py."""
+    """A session, with its caches and data path. Create it with `start`, on the event loop that uses it. Nothing here checks
+    permissions or resolves paths: see paths.py. `files` crosses junctions; `top`, `meta` and `parts` are those of the top volume."""
 
-    def __init__(self, config: Config, meta: MetaClient, parts: DataParts, stack: contextlib.AsyncExitStack) -> None:
+    def __init__(
+        self, config: Config, meta: MetaClient, parts: DataParts, stack: contextlib.AsyncExitStack, refusal: str = ""
+    ) -> None:
         self.config, self.meta, self.parts = config, meta, parts
         self._stack = stack
         options = Options(
@@ -55,38 +61,42 @@ class Client:
             atime=NOATIME if self.is_read_only else RELATIME,
             acl=meta.settings.acl,
         )
-        self.files = FileSystem(meta, parts.data, options, reservation=parts.reservation)
+        top = self.top = FileSystem(meta, parts.data, options, reservation=parts.reservation)
+        stack.push_async_callback(top.close)
+        self.files = cross_junctions(
+            config, VolumeClient(meta, top, top), parts, stack, read_only=self.is_read_only, refusal=refusal
+        )
         #: What ACLs have allowed, by encoded attributes, caller and mask. A change of an ACL changes the attributes.
         self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
 
     @classmethod
-    async def start(cls, config: Config) -> Client:
-        """Raises ClientError or FsError."""
+    async def start(cls, config: Config, refusal: str = "") -> Client:
+        """`refusal`: why it crosses no junction. Raises ClientError or FsError."""
         async with contextlib.AsyncExitStack() as stack:
-            meta = await _attach(config, config.url)
+            meta = await following(config.url, partial(_attach, config))
             keep_session(meta, config.access, stack)
+            config = replace(config, url=meta.url)
             read_only = config.read_only or meta.terms.read_only
             parts = await start_data_path(config, meta, stack, f"process {os.getpid()}", read_only=read_only)
-            client = cls(config, meta, parts, stack)
-            stack.push_async_callback(client.files.close)
-            enable_set_aside(meta, parts.data, client.files, str(config.url))
-            follow_settings(meta, parts, client.files, sync=False)
-            await start_background(config, meta, parts, client.files, stack, read_only=read_only)
+            client = cls(config, meta, parts, stack, refusal)
+            enable_set_aside(meta, parts.data, client.top, str(config.url))
+            follow_settings(meta, parts, client.top, sync=False)
+            await start_background(config, meta, parts, client.top, stack, read_only=read_only)
             client._stack = stack.pop_all()
         return client
 
     async def close(self) -> None:
         """Store all data and end the session. Raises FsError if data was lost."""
         await self._stack.aclose()
-        if self.files.has_lost:
+        if self.top.has_lost:
             raise FsError(errno.EIO, "not all written data could be stored")
 
     @contextlib.asynccontextmanager
-    async def second_session(self) -> AsyncIterator[MetaClient]:
+    async def second_session(self, url: VolumeUrl) -> AsyncIterator[MetaClient]:
         """A session for changes that bypass the caches. The leader invalidates them only for the changes of other sessions."""
         name = f"{socket.gethostname()}: Python (process {os.getpid()})"
         timeouts = Timeouts(full_s=0.0, close_s=1.0)
-        meta = await MetaClient.connect(self.config.url, name, access=self.config.access, timeouts=timeouts)
+        meta = await MetaClient.connect(url, name, access=self.config.access, timeouts=timeouts)
         try:
             yield meta
         finally:
@@ -125,6 +135,13 @@ async def top_of_grant(config: Config) -> VolumeUrl:
     while True:
         try:
             meta = await _attach(config, url)
+        except BelowJunction as junction:
+            if (further := junction.follow(url)) is None:
+                raise
+            below = (await top_of_grant(replace(config, url=further))).subdir
+            if url.subdir[len(junction.path) :].startswith(b"@"):  # the top is that snapshot
+                return replace(url, subdir=junction.path + b"@" + further.subdir.split(b"/")[1])
+            return replace(url, subdir=(junction.path + b"/" + below).rstrip(b"/"))
         except ClientError as error:
             if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
                 if missing is not None and error.errno == errno.EACCES:  # the grant's own directory is missing

@@ -9,7 +9,7 @@ from typing import Final, Self
 from keelfs.base.buffers import Buffer, as_bytes
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
-from keelfs.client.filesystem import FileSystem
+from keelfs.client.junctions.routing import Junctions
 from keelfs.client.operations import AttrChanges, Caller
 
 #: `read` and `write` ask the file system for this much at a time, as the kernel does.
@@ -19,7 +19,7 @@ PIECE_BYTES: Final = 1 << 20
 class FileHandle:
     """Owns a handle of the file system. Use it on the client's event loop. It has no position, and raises FsError."""
 
-    def __init__(self, files: FileSystem, ino: int, fh: int) -> None:
+    def __init__(self, files: Junctions, ino: int, fh: int) -> None:
         self.files, self.ino, self.fh = files, ino, fh
 
     def __enter__(self) -> Self:

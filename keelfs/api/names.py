@@ -65,7 +65,7 @@ async def _open_existing(paths: Paths, place: Place, flags: int) -> int:
     if wanted & os.W_OK:
         paths.require_writable()
     await paths.require(attr, wanted)
-    paths.files.cache.pages.drop(attr.ino)  # or the file system assumes that no read follows
+    paths.files.client_at(attr.ino).files.cache.pages.drop(attr.ino)  # or the file system assumes that no read follows
     return (await paths.files.io.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
 
 
@@ -149,7 +149,7 @@ async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> No
         except FsError as error:
             if error.errno != errno.EEXIST or not replace:
                 raise
-    if not (terms := paths.client.meta.terms).read_write:
+    if not (terms := files.client_at(ino).meta.terms).read_write:
         raise terms.wrong_mode()
     await files.names.link_over(ino, parent, place.name, caller)
 

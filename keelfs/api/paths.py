@@ -17,6 +17,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, lacks_xattrs, mode_of
 from keelfs.client.files.namespace import cred_of
+from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.snapshots.namespace import spelled_out
 from keelfs.protos import meta_pb2 as pb
 
@@ -140,6 +141,17 @@ class Paths:
                 raise
         return await act(await self.again().find(path, follow=follow))
 
+    async def last_volume(self, names: list[bytes]) -> tuple[int, list[bytes]]:
+        """The root or the last junction on a path without symbolic links, and the names below it. They need not exist."""
+        ino = top = self.files.root
+        skipped = 0
+        for depth, name in enumerate(names if self.files.volumes.junctions else (), 1):
+            if (attr := await result_of(self.files.names.lookup(ino, name, self.caller))) is None or not is_directory(attr):
+                break
+            if (ino := attr.ino) in self.files.volumes.junctions:
+                top, skipped = ino, depth
+        return top, names[skipped:]
+
     def again(self) -> Paths:
         """For a second try: its lookups ask the server, which keeps what they find for some seconds."""
         self.files.looks_again(_SECOND_LOOK)
@@ -164,11 +176,15 @@ class Paths:
         caller, fields = self.caller, attr.fields
         if caller.uid == 0:
             return
+        if attr.inode_flags & JUNCTION:  # from a listing, which opens no attached volume
+            attr = await result_of(self.files.attributes.getattr(attr.ino, None))
+            fields = attr.fields
         if caller.uid == fields.uid:
             granted = fields.mode >> 6
-        elif self.files.acl and not lacks_xattrs(attr):
+        elif not lacks_xattrs(attr) and (await self.files.volumes.reach(attr.ino))[1].files.acl:
             if not self.client.permitted.get(key := (attr.raw, caller, mask)):
-                await self.client.meta.read(pb.Request(access=pb.Access(ino=attr.ino, mask=mask, cred=cred_of(caller))))
+                async with self.files.using(attr.ino) as (home, ino):
+                    await home.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred_of(caller))))
                 self.client.permitted.put(key, True)
             return
         else:

@@ -97,11 +97,25 @@ def _load(words: Sequence[str]) -> typer.Typer:
         atexit.register(gc.freeze)
 
 
+def _run(words: list[str]) -> None:
+    """The servers refuse a path through a junction before they do anything. Then run again with URLs of the attached volume."""
+    app = _load(words)
+    while True:
+        try:
+            app(words)
+        except ClientError as error:
+            from keelfs.client.volume_url import BelowJunction  # here: `keelfs --version` needs none of its imports
+
+            if not isinstance(error, BelowJunction) or words == (further := [*map(error.respelled, words)]):
+                raise
+            words = further
+
+
 def main() -> None:
     """Run the command line; exits the process."""
     try:
         try:
-            _load(sys.argv[1:])()
+            _run(sys.argv[1:])
         finally:
             if sys.stdout is not None:  # it was closed by the caller
                 sys.stdout.flush()  # here, where a failure gets its message

@@ -7,6 +7,7 @@ Each row imports only from the rows below it:
     snapshot_diff.py, snapshot_restore.py   compare and restore snapshots
     squash.py, warmup/, statistics/      features that are added to a file system
     snapshot_calls.py                    (in the same row) serves a mount of a snapshot without opens
+    junctions/                           (in the same row) joins the file systems of several volumes into one tree
     snapshots.py                         (in the same row) creates, lists and deletes snapshots
     filesystem.py, lease/                the file system; changes under exclusive leases
     files/                               its operations: names, attributes, open files, locks, listings

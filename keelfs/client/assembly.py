@@ -13,8 +13,8 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -30,12 +30,16 @@ from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
 from keelfs.client.data.owner_watch import watch_owner
+from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.data.writer import WriteLog
+from keelfs.client.files.access_times import NOATIME
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings, seed_of
+from keelfs.client.junctions.routing import Junctions
+from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
@@ -82,6 +86,7 @@ class ClientConfig:
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: Access = field(default_factory=Access)
     keys: KeySource | None = None  # of an encrypted volume
+    shares: Transfers | None = None  # for an attached volume: see Transfers
 
     @property
     def cache_owner(self) -> str:
@@ -182,6 +187,50 @@ async def start_background(
         stack.push_async_callback(_start_deletes(config, meta, parts.store).close)
 
 
+def cross_junctions(
+    config: ClientConfig,
+    top: VolumeClient,
+    parts: DataParts,
+    stack: contextlib.AsyncExitStack,
+    *,
+    read_only: bool,
+    sync: bool = False,
+    refusal: str = "",
+    adapt: Callable[[MetaClient, FileSystem], Awaitable[Operations]] | None = None,
+) -> Junctions:
+    """The top volume with those that are attached to it. They get its options, but no cache group and no data processes.
+    `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what callers use for it."""
+
+    async def start(volume: str) -> VolumeClient:
+        if refusal:
+            raise ClientError(f"{refusal}; use {replace(config.url, volume=volume, subdir=b'')}", exit_code=ExitCode.USAGE)
+        async with contextlib.AsyncExitStack() as own_stack:
+            meta = await top.meta.connect_beside(volume)
+            keep_session(meta, config.access, own_stack)
+            own = replace(config, url=meta.url, group=None, data_processes=0, shares=parts.data.transfers)
+            only_reads = read_only or meta.terms.read_only
+            own_parts = await start_data_path(own, meta, own_stack, "", read_only=only_reads)
+            options = replace(top.files.options, atime=NOATIME) if only_reads else top.files.options
+            if adapt is None:  # a kernel enforces ACLs in all volumes or in none
+                options = replace(options, acl=meta.settings.acl)
+            files = FileSystem(meta, own_parts.data, options, reservation=own_parts.reservation)
+            own_stack.push_async_callback(files.close)
+            enable_set_aside(meta, own_parts.data, files, str(meta.url))
+            follow_settings(meta, own_parts, files, sync=sync)
+            operations = files if adapt is None else await adapt(meta, files)
+            await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)
+            return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)
+
+    junctions = Junctions(top, start)
+
+    async def close() -> None:
+        await junctions.volumes.close()
+        top.files.has_lost |= junctions.volumes.has_lost
+
+    stack.push_async_callback(close)
+    return junctions
+
+
 def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -> DeleteWorker:
     deletes = DeleteWorker(
         meta,
@@ -276,6 +325,7 @@ async def _data_path(
         log=write_log,
         group=group,
         processes=_start_processes(config, meta, settings, stack),
+        shares=config.shares,
         now_ns=meta.time.now_ns,
     )
     if isinstance(meta.router, Router):

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
-from keelfs.protos.attr_layout import ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, NO_XATTRS, TRASHED
+from keelfs.protos.attr_layout import ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, JUNCTION, NO_XATTRS, TRASHED
 
 NS: Final = 1_000_000_000
 
@@ -34,7 +34,10 @@ _MTIME_NSEC: Final = 52
 _CTIME_NSEC: Final = 56
 _MODE: Final = 60
 _NLINK: Final = 64
+_PARENT: Final = 96
+_DATA_VERSION: Final = 112
 _FLAGS: Final = 120
+_INODE_FLAGS: Final = 124
 
 
 class AttrFields(NamedTuple):
@@ -120,7 +123,7 @@ def _field(layout: struct.Struct, at: int) -> Callable[[Attr], int]:
 version_of: Final[Callable[[Attr], int]] = attrgetter("version")
 data_version_of: Final[Callable[[Attr], int]] = attrgetter("data_version")
 size_of: Final = _field(_U64, _SIZE)
-parent_of: Final = _field(_U64, 96)
+parent_of: Final = _field(_U64, _PARENT)
 nlink_of: Final = _field(_U32, _NLINK)
 mode_of: Final = _field(_U32, _MODE)
 inode_flags_of: Final[Callable[[Attr], int]] = attrgetter("inode_flags")
@@ -160,6 +163,22 @@ def without_names(attr: Attr) -> Attr:
     raw = bytearray(attr.raw)
     _U32.pack_into(raw, _NLINK, 0)
     _U32.pack_into(raw, _FLAGS, _flags_of(attr) | NO_XATTRS)
+    return Attr(bytes(raw))
+
+
+def shown_at(root: Attr, junction: Attr) -> Attr:
+    """The attributes of a volume's root, with the number, the parent and the generation of its junction."""
+    raw = bytearray(root.raw)
+    for at in (0, _PARENT, _DATA_VERSION):
+        raw[at : at + 8] = junction.raw[at : at + 8]
+    return Attr(bytes(raw))
+
+
+def as_junction(attr: Attr, permissions: int = 0o7777) -> Attr:
+    """Attributes that only stand in for those of an attached volume's root. The mode keeps at most these `permissions`."""
+    raw = bytearray(attr.raw)
+    _U32.pack_into(raw, _MODE, mode_of(attr) & (~0o7777 | permissions))
+    _U32.pack_into(raw, _INODE_FLAGS, attr.inode_flags | JUNCTION)
     return Attr(bytes(raw))
 
 

@@ -103,7 +103,7 @@ class FileSystem:
         reservation: QuotaReservation | None = None,
     ) -> None:
         self.root = meta.root
-        self.acl = options.acl
+        self.options, self.acl = options, options.acl
         self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.negative_ttl_s, options.attr_ttl_s
         self._data = data
         cache = self.cache = _caches(meta, data, reservation, options)

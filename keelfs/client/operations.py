@@ -272,12 +272,12 @@ _PARTS: Final = {
     "locks": LockOperations,
     "listings": ListingOperations,
 }
-_PART_OF: Final = {name: part for part, protocol in _PARTS.items() for name in vars(protocol) if not name.startswith("_")}
+PART_OF: Final = {name: part for part, protocol in _PARTS.items() for name in vars(protocol) if not name.startswith("_")}
 
 
 def member(operations: Operations, name: str) -> Any:
     """The operation or attribute with this name, from the part that has it."""
-    part = _PART_OF.get(name)
+    part = PART_OF.get(name)
     return getattr(operations if part is None else getattr(operations, part), name)
 
 

@@ -24,6 +24,7 @@ from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, mode_of, pars
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
 from keelfs.client.snapshots import Snapshots
 from keelfs.core.inode import xattrs
+from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.schedule import UNDO
 from keelfs.protos import meta_pb2 as pb
@@ -246,7 +247,9 @@ class _Walk:
                 self._plan(None, attr, ino, name, path + b"/" + name)
 
     def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:
-        """Push the steps for one name, the last one first."""
+        """Push the steps for one name, the last one first. A junction stays as it is."""
+        if live is not None and inode_flags_of(live) & JUNCTION:
+            return
         if old is not None and live is not None and _is_directory(old) == _is_directory(live):
             if _is_directory(old):
                 self._steps.append(partial(self.merge, old, live.ino, path))

@@ -10,14 +10,18 @@ Rules
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import re
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from typing import Final, TypeVar
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+
+T = TypeVar("T")
 
 SCHEME: Final = "keel://"
 DEFAULT_PORT: Final = 7420
@@ -28,6 +32,7 @@ _PLAIN_PATH: Final = "/!$&'()*+,;=:@-._~"
 
 _HOST = re.compile(r"\[(?P<v6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<name>[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252}[A-Za-z0-9])?)")
 _VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_JUNCTION = re.compile(f"({_VOLUME.pattern})/({_VOLUME.pattern})/((?:[0-9a-f]{{2}})+)")
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
@@ -89,6 +94,40 @@ class VolumeUrl:
     def __str__(self) -> str:
         tail = "/" + quote_from_bytes(self.subdir, safe=_PLAIN_PATH) if self.subdir else ""
         return f"{SCHEME}{','.join(map(str, self.addresses))}/{self.volume}{tail}"
+
+
+class BelowJunction(ClientError):
+    """A path leads to or through a junction. `told`: the server's description of it, as in End.junction."""
+
+    def __init__(self, message: str, told: str) -> None:
+        super().__init__(message, errno=errno.EXDEV)
+        found = _JUNCTION.fullmatch(told)
+        self.volume, self.target, self.path = (found[1], found[2], bytes.fromhex(found[3])) if found else ("", "", b"")
+
+    def follow(self, url: VolumeUrl) -> VolumeUrl | None:
+        """The same place as a URL of the attached volume. None if the URL does not lead through this junction."""
+        rest = url.subdir[len(self.path) :]
+        if url.volume != self.volume or not url.subdir.startswith(self.path) or rest[:1] not in b"/@":
+            return None
+        return replace(url, volume=self.target, subdir=b".snapshots/" + rest[1:] if rest[:1] == b"@" else rest[1:])
+
+    def respelled(self, word: str) -> str:
+        """The same for a word of a command line, which stays as it is otherwise."""
+        try:
+            return str(self.follow(VolumeUrl.parse(word)) or word)
+        except ClientError:
+            return word
+
+
+async def following(url: VolumeUrl, attempt: Callable[[VolumeUrl], Awaitable[T]]) -> T:
+    """Call `attempt` with the URL, and again after each junction on its way. The path gets shorter each time."""
+    while True:
+        try:
+            return await attempt(url)
+        except BelowJunction as junction:
+            if (further := junction.follow(url)) is None:
+                raise
+            url = further
 
 
 def parse_address(text: str) -> Address:

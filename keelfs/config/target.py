@@ -14,6 +14,7 @@ import errno
 import os
 import re
 import stat
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,6 +24,7 @@ from keelfs.base.mount_table import mount_lines, unescape
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import Settings, settings
+from keelfs.core.inode import junctions
 
 FS_TYPE = "fuse.keelfs"
 IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
@@ -125,22 +127,58 @@ def lstat_on(mount: Mount, path: Path) -> os.stat_result:
         os.close(fd)
 
 
+def entered(mount: Mount, path: Path) -> Mount:
+    """For a located path below a junction: the attached volume, as if it were mounted there. Otherwise `mount`. The path need
+    not exist. Raises ClientError."""
+    is_bound = mount.root != Path("/")
+    if path == mount.mountpoint and not is_bound:
+        return mount
+    at = mount.mountpoint
+    with contextlib.suppress(OSError), contextlib.ExitStack() as opened:  # the caller meets the error, and reports it
+        opened.callback(os.close, fd := os.open(at, os.O_PATH))
+        if not is_bound and not _attribute(fd, junctions.ANY):
+            return mount
+        for name in ("", *path.relative_to(at).parts):
+            if name:
+                at, fd = at / name, os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=fd)
+                opened.callback(os.close, fd)
+            if (name or is_bound) and (volume := _attribute(fd, junctions.TARGET).decode()):
+                url = replace(VolumeUrl.parse(mount.source), volume=volume, subdir=b"")
+                mount = mount._replace(mountpoint=at, source=str(url), root=Path("/"))
+            elif not name and is_bound and _attribute(fd, junctions.ROOT):
+                raise ClientError(f"{at} is a bind mount of a directory below a junction; name a keel:// URL instead")
+    return mount
+
+
+def _attribute(fd: int, name: bytes) -> bytes:
+    """Empty if it is missing."""
+    try:
+        return os.getxattr(f"/proc/self/fd/{fd}", name)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+            raise
+        return b""
+
+
 def refuse_link(path: Path, found: os.stat_result) -> None:
     if stat.S_ISLNK(found.st_mode):
         raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
 
 
 def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
-    """The URL of the mount that a path is on, and the path's inode. `instead`: see `require_mount`. Raises ClientError."""
+    """The URL of the mount, or of the attached volume, that a path is on, and the path's inode.
+    `instead`: see `require_mount`. Raises ClientError."""
     try:
         path = located(text)
         mount = require_mount(path, instead, text)
-        found = lstat_on(mount, path)
+        found, inner = lstat_on(mount, path), entered(mount, path)
+        is_junction = inner is not mount and inner.mountpoint == path  # programs see its number, not that of the root
+        ino = int(os.getxattr(path, junctions.ROOT, follow_symlinks=False)) if is_junction else found.st_ino
     except OSError as error:
         raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
     if not may_be_link:
         refuse_link(path, found)
-    return VolumeUrl.parse(mount.source), found.st_ino
+    return VolumeUrl.parse(inner.source), ino
 
 
 def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
@@ -155,6 +193,7 @@ def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
     if path != mount.mountpoint:
         with contextlib.suppress(OSError):  # only for a better message than the server's
             refuse_link(path.parent, lstat_on(mount, path.parent))
+    mount = entered(mount, path)
     return VolumeUrl.parse(mount.source), mount.in_volume(path)
 
 
@@ -180,7 +219,8 @@ def volume_of(target: str) -> VolumeUrl:
     """The volume that a keel:// URL names, or that a path on a mount is of. Raises ClientError."""
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target)
-    return VolumeUrl.parse(require_mount(located(target), "name a keel:// URL", target).source)
+    path = located(target)
+    return VolumeUrl.parse(entered(require_mount(path, "name a keel:// URL", target), path).source)
 
 
 def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:

@@ -465,6 +465,15 @@ class SetQuota:
 
 
 @_value
+class SetJunction:
+    """Attach the volume `target` at a directory, which is created if it is missing. An empty `target` detaches."""
+
+    parent: Ino
+    name: bytes
+    target: str
+
+
+@_value
 class Repair:
     """Change the values of keys, if each key still has the value that the check saw."""
 
@@ -669,6 +678,7 @@ Op = (
     | DestroyVolume
     | SetVolume
     | SetQuota
+    | SetJunction
     | Repair
     | RemoveTree
     | Sweep

@@ -77,6 +77,7 @@ SCHEDULE: Final = b"o"
 RAFT_GROUP: Final = b"0"
 PLACE: Final = b"1"
 MOVE: Final = b"2"
+JUNCTION: Final = b"3"
 
 TABLE: Final = (
     Kind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -146,6 +147,7 @@ TABLE: Final = (
     Kind(RAFT_GROUP, "Raft group", "number u8", "version u8, JSON"),
     Kind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32"),
     Kind(MOVE, "move of a volume", "`v`, volume u32; `k`, volume u32, received key", "version u8, phase u8, JSON; version u8"),
+    Kind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -243,6 +245,7 @@ history: Final = partial(_ONE, HISTORY)
 changes: Final = partial(_ONE, CHANGED)
 schedule: Final = partial(_LIMITED, SCHEDULE)
 schedules: Final = partial(_VOLUME, SCHEDULE)
+junctions: Final = partial(_VOLUME, JUNCTION)
 
 
 def dentry(parent: int, name: bytes) -> bytes:
@@ -255,6 +258,10 @@ def xattr(ino: int, name: bytes) -> bytes:
 
 def volume_name(name: str) -> bytes:
     return VOLUME_NAME + name.encode()
+
+
+def junction(volume: int, target: str) -> bytes:
+    return _VOLUME(JUNCTION, volume) + target.encode()
 
 
 def acl_number(digest: bytes) -> bytes:

@@ -18,8 +18,8 @@ from keelfs.core.data import extents
 from keelfs.core.data.slices import ChunkRun, chunk_runs, further_owners
 from keelfs.core.entry import ROOT, Cred
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import acl, acl_store, usage, xattrs
-from keelfs.core.inode.inode_flags import APPEND, TRASH, require_free, require_mutable
+from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
+from keelfs.core.inode.inode_flags import APPEND, JUNCTION, TRASH, require_free, require_mutable
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
@@ -251,6 +251,8 @@ def _inline_bytes(txn: ReadTxn, extent: Extent) -> bytes:
 
 def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
     """The value; ENODATA if the attribute does not exist."""
+    if name in (junctions.TARGET, junctions.ANY):
+        return _about_junctions(txn, load(txn, ino), name)
     space = xattrs.require_name(name)
     inode = load(txn, ino)
     xattrs.require_sight(txn, inode, space, cred)
@@ -262,12 +264,25 @@ def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
     return value
 
 
+def _about_junctions(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
+    if name == junctions.TARGET and is_junction(inode):
+        return junctions.target(txn, inode.ino).encode()
+    if name == junctions.ANY and any(junctions.of_volume(txn, inode.volume)):
+        return b"1"
+    raise FsError(errno.ENODATA, "there is no junction")
+
+
+def is_junction(inode: Inode) -> bool:
+    """False in a snapshot."""
+    return bool(inode.flags & JUNCTION) and namespace.is_live(inode.ino)
+
+
 def listxattr(txn: ReadTxn, ino: int) -> list[bytes]:
     """The names, in byte order."""
     inode = load(txn, ino)
     if not inode.xattr_bytes:
         return []
-    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino))]
+    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] != junctions.TARGET]
     lists = [name for name in acl.NAMES if acl_change.number_of(inode, name)]
     return sorted(names + lists) if lists and usage.ledger(txn, inode.volume).settings.acl else names
 
@@ -319,6 +334,21 @@ def resolve(txn: ReadTxn, start: int, path: bytes) -> Inode:
     for part in path.split(b"/"):
         if part:
             inode = lookup(txn, inode.ino, part)
+    return inode
+
+
+def at_path(txn: ReadTxn, root: int, path: bytes) -> Inode:
+    """Like `resolve`, from a volume's root. Raises AtJunction for a path that leads into another volume."""
+    inode, names = load(txn, root), [name for name in path.split(b"/") if name]
+    for depth, name in enumerate(names, 1):
+        inode = require_same_volume(txn, lookup(txn, inode.ino, name), names, depth)
+    return inode
+
+
+def require_same_volume(txn: ReadTxn, inode: Inode, names: list[bytes], depth: int) -> Inode:
+    """The inode to which the first `depth` names of a path lead. Raises AtJunction."""
+    if is_junction(inode):
+        raise junctions.AtJunction(txn, inode, b"/".join(names[:depth]))
     return inode
 
 

@@ -55,7 +55,7 @@ def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot
     return _of_inode(txn, op.ino)
 
 
-def of_parent(txn: ReadTxn, op: ops.RemoveTree | ops.Rename) -> int:
+def of_parent(txn: ReadTxn, op: ops.RemoveTree | ops.Rename | ops.SetJunction) -> int:
     return _of_inode(txn, op.parent)
 
 
@@ -166,6 +166,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LEDGER: _volumes,
     keys.OWNER: _volumes,
     keys.LIMITED: _volumes,
+    keys.JUNCTION: _volumes,
     keys.LOAD: _volumes,
     keys.TRASH: _volumes,
     keys.QUARANTINE: _volumes,

@@ -37,8 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from keelfs.api.client import Client
-    from keelfs.client.filesystem import FileSystem
+    from keelfs.client.junctions.routing import Junctions
     from keelfs.client.operations import Caller
+    from keelfs.client.session.meta_client import MetaClient
 
 #: The names from the key's directory down to a file.
 Names = tuple[bytes, ...]
@@ -64,7 +65,7 @@ def is_name(name: bytes) -> bool:
 class File(FileHandle):
     """A file that requests read or append to. `attr` is from the open or the last `sync`. `size` includes appended bytes."""
 
-    def __init__(self, files: FileSystem, caller: Caller, attr: Attr, fh: int) -> None:
+    def __init__(self, files: Junctions, caller: Caller, attr: Attr, fh: int) -> None:
         super().__init__(files, attr.ino, fh)
         self._caller = caller
         self.attr = attr
@@ -100,7 +101,7 @@ class File(FileHandle):
                 raise FsError(errno.ESTALE, "the file was shortened while it was copied")
             self.size += stop - start
         except FsError as error:
-            if error.errno != errno.EOPNOTSUPP:
+            if error.errno not in (errno.EOPNOTSUPP, errno.EXDEV):
                 raise
             async for piece in source.pieces(start, stop):
                 await self.append(piece)
@@ -257,12 +258,13 @@ class Tree:
         while True:
             await attempts.wait()
             async with self._locked(parent, _valid(name)) as old:
-                session = self._meta.session_id
+                meta = self._files.client_at(parent.ino).meta
+                session = meta.session_id
                 await condition(old)
                 if old is not None:
-                    if not self.may_change or inode_flags_of(parent) & FIXED_FL:  # the hidden name would have to stay
+                    if not meta.terms.read_write or inode_flags_of(parent) & FIXED_FL:  # the hidden name would have to stay
                         raise FsError(errno.EPERM, "files may only be added here")
-                    self._require_session(session)
+                    _require_session(meta, session)
                     return await self._files.names.link_over(file.attr.ino, parent.ino, name, self._caller)
                 with ignoring(errno.EEXIST):
                     await self._files.names.link(file.attr.ino, parent.ino, name, self._caller)
@@ -271,16 +273,13 @@ class Tree:
     async def remove(self, parent: Attr, name: bytes, condition: Condition) -> None:
         """Remove a file, if there is one. EISDIR if something else has the name."""
         async with self._locked(parent, _valid(name)) as old:
-            session = self._meta.session_id
+            meta = self._files.client_at(parent.ino).meta
+            session = meta.session_id
             await condition(old)
             if old is not None:
-                self._require_session(session)
+                _require_session(meta, session)
                 with ignoring(errno.ENOENT):
                     await self._files.names.unlink(parent.ino, name, self._caller)
-
-    def _require_session(self, session: int) -> None:
-        if self._meta.session_id != session:
-            raise FsError(errno.EAGAIN, "the session ended, and with it the lock")
 
     @contextlib.asynccontextmanager
     async def _locked(self, parent: Attr, name: bytes) -> AsyncIterator[Attr | None]:
@@ -307,9 +306,17 @@ class Tree:
     async def _ask(self, parent: Attr, name: bytes) -> Attr | None:
         """A lookup that no cache answers."""
         with ignoring(errno.ENOENT):
-            asking = pb.Lookup(parent=parent.ino, name=name, cred=cred_of(self._caller))
-            return parse((await self._meta.read(pb.Request(lookup=asking))).attr)
+            async with self._files.using(parent.ino) as (home, ino):
+                asking = pb.Lookup(parent=ino, name=name, cred=cred_of(self._caller))
+                found = parse((await home.meta.read(pb.Request(lookup=asking))).attr)
+            self._files.recall(found.ino, home.meta.url.volume)
+            return found
         return None
+
+
+def _require_session(meta: MetaClient, session: int) -> None:
+    if meta.session_id != session:
+        raise FsError(errno.EAGAIN, "the session ended, and with it the lock")
 
 
 def _valid(name: bytes) -> bytes:

@@ -78,16 +78,17 @@ async def _connect_and_run(
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     pool_freed_buffers(config.buffer_bytes)
     top = await top_of_grant(config)
-    client = await Client.start(replace(config, url=top))
+    client = await Client.start(replace(config, url=top), "imports and exports cross no junction")
     try:
         tree, store, settings = Tree(Paths(client)), client.parts.store, client.meta.settings
-        path, own = b"/" + config.url.subdir.removeprefix(top.subdir), own_prefixes(top.volume, settings, bucket.place.bucket)
+        volume = client.config.url.volume
+        path, own = b"/" + config.url.subdir.removeprefix(top.subdir), own_prefixes(volume, settings, bucket.place.bucket)
         if options.exports:
             await Export(bucket, tree, store.sources, own, threads, options, report).run(path)
             return
         if not client.meta.terms.read_write:
             raise ClientError("an import needs a read-write grant", exit_code=ExitCode.DENIED)
-        in_place = InPlace(bucket.place, top.volume, settings, store, MetaSliceService(client.meta), threads)
+        in_place = InPlace(bucket.place, volume, settings, store, MetaSliceService(client.meta), threads)
         packs = Packs(tree, settings.block_bytes, settings.inline_bytes)
         await Import(bucket, tree, in_place, packs, own, threads, options, report).run(path)
     finally:

@@ -25,7 +25,16 @@ from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
 from keelfs.metaserver.activity.usage import usage_of
-from keelfs.metaserver.admin import backup_snapshots, inode_info, recent_trash, snapshot_admin, status, summaries, trash_admin
+from keelfs.metaserver.admin import (
+    backup_snapshots,
+    inode_info,
+    junction_admin,
+    recent_trash,
+    snapshot_admin,
+    status,
+    summaries,
+    trash_admin,
+)
 from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.dumps import Dumps
@@ -240,6 +249,25 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             moves=moves.find(self._txn, volume.id).moves,
             owner=mirror.owner_of(self._txn, volume.id, self._resources.cluster_id()),
         )
+
+    # --- junctions ---
+
+    @answering
+    async def SetJunction(self, request: admin_pb2.SetJunctionRequest, call: Call) -> admin_pb2.Junction:
+        leader_state = self._leader_state()
+        await self._reported(request.volume)
+        volume = self._find(request.volume)
+        async with leader_state.leasing.suspended(volume.id):
+            return await junction_admin.change(self._txn, leader_state.writes, volume, request, call.identity)
+
+    @streaming
+    async def ListJunctions(
+        self, request: admin_pb2.ListJunctionsRequest, call: Call
+    ) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
+        await self._reported(request.volume, call)
+        top, scope = self._seen(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
+        async for page in junction_admin.described(self._txn, top.volume, top.ino, scope):
+            yield page
 
     # --- snapshots ---
 
@@ -463,7 +491,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             return inode
         root = self._find(request.volume).root
         path = request.path.strip(b"/")
-        return reads.resolve(self._txn, root, path) if path else reads.getattr(self._txn, root)
+        return reads.at_path(self._txn, root, path)
 
 
 def _leaves_store(settings_json: str, changes_json: str) -> bool:

@@ -18,6 +18,7 @@ from keelfs.core import reads
 from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Volume
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.call import Call
@@ -127,6 +128,8 @@ def _translate(error: Exception, leader: str) -> AdminError:
     match error:
         case AdminError():
             return error
+        case AtJunction():
+            return AdminError(error.errno, "junction", str(error), (("keelfs-junction", error.told),))
         case FsError():
             return AdminError(error.errno, "refused", str(error))
         case CorruptState():

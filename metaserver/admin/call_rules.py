@@ -107,7 +107,7 @@ def _rows(service: str, methods: str, rule: Rule) -> dict[str, Rule]:
 _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 
 RULES: Final[dict[str, Rule]] = {
-    **_rows("Admin", "DestroyVolume Restore RestoreSnapshot AddGrant RevokeGrant", Rule(logged=True, shows=True)),
+    **_rows("Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", Rule(logged=True, shows=True)),
     **_rows("Admin", "CreateVolume Repair Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
@@ -126,7 +126,7 @@ RULES: Final[dict[str, Rule]] = {
     "Admin.ListVolumes": Rule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
     "Admin.SaveImage": Rule(_MIRROR, logged=True),
     "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
-    **_rows("Admin", "Summary GetQuota ListQuotas ReadSnapshots SetQuota", Rule(_MOUNT)),
+    **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", Rule(_MOUNT)),
     **_rows("Admin", "RemoveTree ChangeSnapshots", Rule(_MOUNT, shows=True)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", Rule(_OPERATOR)),  # an operator gets no paths
     "Changelog.Follow": Rule(_MIRROR),

@@ -156,7 +156,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         path = request.path.strip(b"/")
         if len(path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
-        below = reads.resolve(self._txn, volume.root, path).ino if path else 0
+        below = reads.at_path(self._txn, volume.root, path).ino if path else 0
         return Wanted(volume.id, below, request.done)
 
     async def _pieces(self, after: int, digest: bytes, reserved: int = 0) -> AsyncGenerator[Piece | None, None]:

@@ -71,7 +71,7 @@ class Dumps:
         volume = reads.volume_by_name(self._txn, request.volume)
         if not volume.is_live:
             raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is being loaded or destroyed")
-        if not (top := reads.resolve(self._txn, volume.root, request.path)).is_dir:
+        if not (top := reads.at_path(self._txn, volume.root, request.path)).is_dir:
             raise AdminError(errno.ENOTDIR, "bad-path", "only a volume or a directory can be dumped")
         if self._running >= DUMPS_MAX:
             raise AdminError(errno.EBUSY, "busy", f"{DUMPS_MAX} dumps run on this node already; try again when one is done")

@@ -71,10 +71,12 @@ class Scope:
     def resolve(self, path: bytes) -> Inode:
         """The inode at a path that the grant covers. Raises FsError, Denied."""
         inode = reads.getattr(self.txn, self.subtree.top)
-        for name in self._below(path):
+        names = components(path)
+        reads.require_same_volume(self.txn, inode, names, skipped := len(components(self.grant.path)))
+        for depth, name in enumerate(names[skipped:], skipped + 1):
             if inode.is_dir and not self.subtree.may_enter(inode.ino):
                 raise Denied("the grant's users may not search a directory of this path; check its mode and owner")
-            inode = reads.lookup(self.txn, inode.ino, name)
+            inode = reads.require_same_volume(self.txn, reads.lookup(self.txn, inode.ino, name), names, depth)
         return inode
 
     def _below(self, path: bytes) -> list[bytes]:

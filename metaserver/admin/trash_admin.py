@@ -21,6 +21,7 @@ from keelfs.core.reads import DirEntry
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin import junction_admin
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.replica.writes import Writes
@@ -50,11 +51,13 @@ async def remove_tree(
     if not name:
         raise AdminError(errno.EBUSY, "root", "this is the root of a volume; `keelfs volume destroy` removes the volume")
     cred = remover(request, call)
-    parent = reads.resolve(txn, volume.root, above)
+    parent = reads.at_path(txn, volume.root, above)
     inode = reads.lookup(txn, parent.ino, name)
     if request.ino and request.ino != inode.ino:
         raise FsError(errno.ESTALE, "the path now leads to another file or directory")
     held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
+    if held is not None and (attached := await anext(junction_admin.below(txn, volume.id, inode.ino), None)):
+        raise FsError(errno.EBUSY, f"volume {attached[0]!r} is attached in this tree; detach it with `keelfs volume detach`")
     result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
     require_success(result)
     return admin_pb2.RemoveTreeReply(

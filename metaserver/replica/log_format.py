@@ -221,6 +221,7 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "destroy_volume": _same(ops.DestroyVolume),
     "set_volume": _same(ops.SetVolume),
     "set_quota": _Own(ops.SetQuota, _set_quota, _write_set_quota),
+    "set_junction": _same(ops.SetJunction),
     "remove_tree": _Own(ops.RemoveTree, _remove_tree, _write_remove_tree),
     "sweep": _same(ops.Sweep),
     "reap": _same(ops.Reap),

@@ -15,6 +15,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Grant, Role, components
 from keelfs.core.cluster import moves
 from keelfs.core.errors import FsError
+from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.namespace import WithSnapshots, root_of, spelled_out
@@ -162,7 +163,7 @@ class Attachments:
         except Denied:
             return False
         except AttachRefused as refused:
-            return refused.ending.reason == "not-a-directory"
+            return refused.ending.reason in ("not-a-directory", "junction")
         return True
 
     async def _attach(
@@ -264,10 +265,13 @@ class Attachments:
         shown = path.decode("utf-8", "backslashreplace")
         try:
             inode = reads.getattr(self.txn, start or volume.root)
-            for name in components(path)[skip:]:
+            names = components(path)
+            for depth, name in enumerate(names[skip:], skip + 1):
                 if subtree is not None and inode.is_dir and subtree.contains(inode) and not subtree.may_enter(inode.ino):
                     raise Denied(f"the grant's users may not search a directory above {shown!r}; check its mode and owner")
-                inode = reads.lookup(self.txn, inode.ino, name)
+                inode = reads.require_same_volume(self.txn, reads.lookup(self.txn, inode.ino, name), names, depth)
+        except AtJunction as at:
+            raise AttachRefused(Ending(End.NOT_FOUND, "junction", at.detail, at.errno, junction=at.told)) from at
         except FsError as error:
             detail = f"there is no directory {shown!r} in volume {volume.name!r}"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-subdir", detail, error.errno)) from error

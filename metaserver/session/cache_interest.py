@@ -453,6 +453,13 @@ def _changed(interest: CacheInterest, others: int, op: Op, result: Result) -> No
     interest.tell_inode(others, result.inode, changes_data(op))
 
 
+def _attached(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
+    assert isinstance(op, ops.SetJunction)
+    assert result.parent is not None
+    interest.tell_entry(others, result.parent, op.name)
+    _changed(interest, others, op, result)
+
+
 def changes_data(op: Op) -> bool:
     """Whether the operation changes what a file contains, or its size."""
     return isinstance(op, ops.CommitSlices | ops.Fallocate | ops.CopyRange) or (
@@ -482,6 +489,7 @@ INVALIDATIONS: Final[dict[type[Op], _Touch]] = {
     ops.SetXattr: _changed,
     ops.RemoveXattr: _changed,
     ops.SetFlags: _changed,
+    ops.SetJunction: _attached,
     ops.SetLock: _nothing,
     **dict.fromkeys((ops.CreateSnapshot, ops.DeleteSnapshot, ops.HoldSnapshot), _nothing),  # but see Result.arrivals
     ops.ScheduleSnapshots: _nothing,

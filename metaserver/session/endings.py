@@ -20,10 +20,11 @@ class Ending(NamedTuple):
     request: int = 0  # the id of one that must not be sent again
     stays: bool = False  # the client attaches again on the same connection
     referral: tuple[str, ...] = ()  # `of` drops it: a mirror must not send its clients to the source
+    junction: str = ""  # as in End
 
     @classmethod
     def of(cls, end: End) -> Ending:
-        return cls(end.code, end.reason, end.detail, end.errno, end.leader, end.request)
+        return cls(end.code, end.reason, end.detail, end.errno, end.leader, end.request, junction=end.junction)
 
     def frame(self) -> bytes:
         """The stream's last frame."""

@@ -38,6 +38,8 @@ EXPECTED = {
     "Admin.GetQuota": ("mount", OWN),
     "Admin.ListQuotas": ("mount", VOL),
     "Admin.Summary": ("mount", OWN),
+    "Admin.ListJunctions": ("mount", OWN),
+    "Admin.SetJunction": ("", VOL),
     "Admin.RemoveTree": ("mount", OWN),
     "Admin.Checkpoint": ("operator", {}),
     "Admin.NoteStall": ("", {}),

@@ -34,7 +34,7 @@ LARGE = random.Random(1).randbytes((9 << 20) + 123)  # three parts, and three bl
 
 
 async def open_inodes(client: Client) -> tuple[int, int]:
-    return len(client.files.cache.files), len(client.meta.session.held())
+    return len(client.top.cache.files), len(client.meta.session.held())
 
 
 def test_text_and_binary_files_are_those_of_io(volume: keelfs.Volume, here: Path) -> None:

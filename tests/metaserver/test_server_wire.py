@@ -149,6 +149,7 @@ SERVICE_OPS = st.one_of(
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),
     st.just(ops.SetGroup(2, ("n1", "n2"), "founder", True)),
     st.just(ops.SetPlace("vol", 2, 3, 1)),
+    st.just(ops.SetJunction(Ino(5), b"j", "other")),
     st.just(ops.JoinCatalog(2, (5, 1 << 50))),
     st.builds(ops.AddGrant, st.text(max_size=20)),
     st.builds(ops.RevokeGrant, st.text(max_size=20), st.text(max_size=9), st.text(max_size=9), NAME),

@@ -131,7 +131,9 @@ async def test_a_revocation_returns_when_every_group_has_it(tmp_path: Path) -> N
                 await mkdir(meta, b"after")
 
 
-async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with groups(tmp_path, 2) as cluster:
         await grant(cluster, Grant("ann", Role.OPERATOR))
         await cluster.stop(2)

@@ -21,8 +21,11 @@ from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient, own_cred
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
-from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import inode_at
+from keelfs.core.inode.inode_flags import JUNCTION
+from keelfs.core.inode.junctions import TARGET
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
 POLL_S: Final = 0.25
@@ -144,9 +147,13 @@ async def _connect(source: Place, target: Place, access: Access) -> MetaClient:
 
 async def _find(client: MetaClient, cred: pb.Cred, place: Place, names: tuple[bytes, ...]) -> int:
     ino = place.ino or client.root
-    for name in names:
+    for depth, name in enumerate(names, 1):
         found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))
-        ino = Attr(found.attr).fields.ino
+        ino = (attr := Attr(found.attr)).ino
+        if attr.inode_flags & JUNCTION and is_live(ino):
+            target = (await client.read(pb.Request(getxattr=pb.GetXattr(ino=ino, name=TARGET)))).data.decode()
+            told = f"{place.url.volume}/{target}/{b'/'.join(names[:depth]).hex()}"
+            raise BelowJunction(f"{place.text} is in the attached volume {target!r}; use a URL of that volume", told)
     return ino
 
 

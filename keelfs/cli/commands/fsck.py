@@ -25,7 +25,7 @@ from keelfs.base.terminal import byte_progress, count_progress
 from keelfs.cli.commands.shared_options import ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
-from keelfs.config.target import is_path, mount_of
+from keelfs.config.target import entered, is_path, mount_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,7 +61,7 @@ def volume_of(target: str) -> str:
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target).volume if target[len(SCHEME) :].partition("/")[2] else ""
     mount = mount_of(Path(target)) if is_path(target) else None
-    return VolumeUrl.parse(mount.source).volume if mount is not None else ""
+    return VolumeUrl.parse(entered(mount, Path(target).absolute()).source).volume if mount is not None else ""
 
 
 def _check_node(data: Path, options: FsckOptions) -> Findings:

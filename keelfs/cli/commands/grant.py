@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import math
 import os
@@ -18,8 +19,9 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
+from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import Terms
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption, ServerArgument
 from keelfs.cli.commands.status import show_sessions
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import is_path, volume_path
@@ -45,6 +47,7 @@ def add(
     expires: Annotated[str, typer.Option(help="A duration such as 30d, or a date such as 2030-01-31 (UTC).")] = "",
     all_volumes: AllVolumesOption = False,
     replace: Annotated[bool, typer.Option("--replace", help="Drop the options of the old grant that are not given.")] = False,
+    cross: CrossOption = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -53,15 +56,20 @@ def add(
     expires_s = expiry(expires, time.time()) if expires else 0
     grant = terms.applied_to(Grant(name, role, volume, path, quotas=quotas, sessions=sessions, expires_s=expires_s))
     with asked(target, admin_at) as client:
+        attached = junction.below(client, volume, path, cross=cross) if volume not in ("", ALL_VOLUMES) else []
+        derived = [dataclasses.replace(grant, volume=one.volume, path=b"") for one in attached if cross]
         if not replace:
-            require_nothing_lost(map(grants.decode, client.grants(name).grants_json), grant)
-        reply = client.add_grant(grants.encode(grant))
+            held = [*map(grants.decode, client.grants(name).grants_json)]
+            for one in (grant, *derived):
+                require_nothing_lost(held, one)
+        reply, *others = (client.add_grant(grants.encode(one)) for one in (grant, *derived))
     if as_json:
-        emit_json(describe(grant) | {"replaced": reply.replaced})
+        emit_json(describe(grant) | {"replaced": reply.replaced} | ({"derived": [*map(describe, derived)]} if cross else {}))
     else:
         say("replaced the grant" if reply.replaced else "added the grant")
-        _show([grant])
-    for warning in reply.warnings:
+        _show([grant, *derived])
+    junction.say_stops("the grant", [] if cross else attached)
+    for warning in dict.fromkeys(warning for one in (reply, *others) for warning in one.warnings):
         say(f"warning: {warning}")
 
 

@@ -18,7 +18,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import Mount, require_mount
+from keelfs.config.target import Mount, entered, inode_at, located, require_mount
 from keelfs.objects.slices import ZEROS
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -114,8 +114,11 @@ def _ask_by_path(client: AdminClient, mount: Mount, what: str) -> admin_pb2.Inod
         try:
             return client.inode_info(volume, path=mount.in_volume(Path(os.path.abspath(what))), at_leader=True)
         except ClientError as refused:
-            if refused.errno not in (errno.ENOENT, errno.ENOTDIR):
+            if refused.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EXDEV):
                 raise
+    if entered(mount, located(what)) is not mount:
+        url, ino = inode_at(what, "", may_be_link=True)
+        return client.inode_info(url.volume, ino=ino, at_leader=True)
     try:
         ino = os.lstat(what).st_ino
     except OSError as error:

@@ -19,8 +19,9 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
+from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
-from keelfs.config.target import place_of
+from keelfs.config.target import Place, place_of
 from keelfs.core.model import implied_inodes
 from keelfs.protos import admin_pb2
 
@@ -62,11 +63,20 @@ _TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
 _KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 
 
-def _account(target: str, whose: Whose) -> admin_pb2.QuotaRequest:
+def _whole_volume(target: str, admin_at: str) -> Place:
+    """For calls that name only the volume of a path."""
+    if (place := place_of(target)).path:
+        with asked(target, admin_at) as client:
+            junction.require_no_junction(client, place.volume, place.path)
+    return place
+
+
+def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaRequest:
     """The account that the options select."""
     if sum(map(bool, astuple(whose))) > 1:
         raise ClientError("name one of --path, --uid, --gid, --default-user, --default-group", exit_code=ExitCode.USAGE)
-    place = place_of(target, whose.path)
+    is_owner = whose.uid or whose.gid or whose.default_user or whose.default_group
+    place = _whole_volume(target, admin_at) if is_owner else place_of(target, whose.path)
     if whose.uid or whose.default_user:
         number = NEW if whose.default_user else _number(whose.uid, lambda name: pwd.getpwnam(name).pw_uid, "user")
         return admin_pb2.QuotaRequest(volume=place.volume, kind=1, number=number)
@@ -178,7 +188,7 @@ def set_quota(
     as_json: JsonOption = False,
 ) -> None:
     """Set or change the limits of a directory, user or group. Limits that are not named stay as they are."""
-    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose))
+    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose, admin_at))
     if not any((size, inodes, soft_size, soft_inodes, grace, trash_size, trash_inodes)):
         raise ClientError(
             "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
@@ -208,7 +218,7 @@ def unset_quota(
     as_json: JsonOption = False,
 ) -> None:
     """Remove the limits of a directory, user or group."""
-    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose), unset=True)
+    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose, admin_at), unset=True)
     _change(request, asked(target, admin_at), as_json)
 
 
@@ -241,7 +251,7 @@ def get_quota(
     as_json: JsonOption = False,
 ) -> None:
     """Show the usage and limits of a directory, user or group."""
-    account = _account(target, whose)
+    account = _account(target, whose, admin_at)
     with asked(target, admin_at) as client:
         found = client.quota(account)
     if as_json:
@@ -258,7 +268,7 @@ def list_quotas(
 ) -> None:
     """List directories, users and groups with limits."""
     with asked(target, admin_at) as client:
-        found = list(client.quotas(place_of(target).volume, everybody=everybody))
+        found = list(client.quotas(_whole_volume(target, admin_at).volume, everybody=everybody))
     if as_json:
         emit_json([describe(one) for one in found])
     elif found:

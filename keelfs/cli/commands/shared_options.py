@@ -56,6 +56,7 @@ GroupsOption = Annotated[
     int, typer.Option(min=1, max=64, help="Number of Raft groups. Each is a process on every node, and needs three ports.")
 ]
 GroupOption = Annotated[int | None, typer.Option(min=1, help="Only this Raft group.", show_default="all")]
+CrossOption = Annotated[bool, typer.Option("--cross-junctions", help="Go on in the volumes that are attached below the path.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 

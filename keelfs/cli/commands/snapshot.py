@@ -17,10 +17,12 @@ import typer
 from keelfs.base.console import emit_json, emit_table, say, show, size_text
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli.commands.shared_options import JsonOption
+from keelfs.cli.commands.shared_options import CrossOption, JsonOption
 from keelfs.client import snapshot_diff
 from keelfs.client.snapshots import COUNTS, Snapshot, Snapshots
 from keelfs.config.target import settings_for, volume_path
+from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
+from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
 
@@ -61,10 +63,42 @@ def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitabl
         return asyncio.run(run())
 
 
-def create(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:
+def create(target: PathArgument, name: _NameArgument, cross: CrossOption = False, as_json: JsonOption = False) -> None:
     """Keep a directory tree as it is now, without copying it."""
-    with_snapshots(target, f"create the snapshot {name}", lambda at: at.create(os.fsencode(name)))
+
+    async def work(at: Snapshots) -> bool:
+        """Returns whether the volume has junctions."""
+        await at.create(os.fsencode(name))
+        with contextlib.suppress(FsError):
+            return bool(await at.meta.read(pb.Request(getxattr=pb.GetXattr(ino=at.meta.root, name=ANY_JUNCTIONS))))
+        return False
+
+    further = _attached(target, cross=True) if cross else {}
+    has_junctions = with_snapshots(target, f"create the snapshot {name}", work)
     _tell(target, name, f"is created; read it in {os.path.join(target, '.snapshots', name)}", as_json)
+    for url, shown in further.items():
+        with_snapshots(url, f"create the snapshot {name}", work)
+        say(f"the snapshot {name} of {shown} is created, at a moment of its own")
+    if has_junctions and not cross:
+        _attached(target, cross=False)
+
+
+def _attached(target: str, *, cross: bool) -> dict[str, str]:
+    """The URLs of the volumes below a directory, and their paths. Without `cross`, tell that the snapshot stops at them."""
+    from keelfs.admin_client import asked  # slow to import
+    from keelfs.cli.commands import junction
+
+    url, path = volume_path(target)
+    try:
+        with asked(str(url), "", target) as client:
+            found = junction.reached(client, url.volume, path) if cross else junction.own(client, url.volume, path)
+    except ClientError:
+        if cross:
+            raise
+        say("the snapshot stops at any junctions below the directory; only the admin port can list them")
+        return {}
+    junction.say_stops("the snapshot", [] if cross else found)
+    return {junction.root_of(url, one): os.path.join(target, one.path) for one in found}
 
 
 def list_snapshots(

@@ -9,7 +9,9 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base.console import emit_json, emit_table, say, size_text
-from keelfs.config.target import place_of
+from keelfs.cli.commands import junction
+from keelfs.cli.commands.shared_options import CrossOption
+from keelfs.config.target import located, place_of, volume_path
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import admin_pb2
 
@@ -65,6 +67,7 @@ def summary(
     target: Annotated[str, typer.Argument(metavar="PATH", help="A path on a mount, or keel://host[:port]/volume[/path].")],
     depth: Annotated[int, typer.Option(min=0, max=16, help="Levels to show; 0 = only the total.")] = 1,
     entries: Annotated[int, typer.Option(min=0, max=1000, help="Entries to show for each directory, largest first.")] = 10,
+    cross: CrossOption = False,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
@@ -72,10 +75,22 @@ def summary(
     place = place_of(target)
     with asked(target, admin_at) as client:
         reply = client.summary(place.volume, path=place.path, ino=place.ino, depth=depth, entries=entries)
+        path = volume_path(os.fspath(located(target)))[1] if place.ino else place.path
+        attached = junction.below(client, place.volume, path, cross=cross) if reply.nodes[0].dirs else []
+        more = {one: client.summary(one.volume, path=b"", ino=0, depth=depth, entries=entries) for one in attached if cross}
     if as_json:
-        emit_json(describe(reply))
+        listed = [one._asdict() | {"summary": describe(more[one]) if cross else None} for one in attached]
+        emit_json(describe(reply) | ({"junctions": listed} if listed else {}))
         return
-    emit_table("", ("path", "size", "files", "directories"), _rows(reply, target))
+    rows = _rows(reply, target)
+    if more:
+        rows += [row for one, its in more.items() for row in _rows(its, os.path.join(target, one.path))]
+        size, files, dirs = (
+            sum(getattr(one.nodes[0], n) for one in (reply, *more.values())) for n in ("bytes", "files", "dirs")
+        )
+        rows.append(("(all volumes)", size_text(size), files, dirs))
+    emit_table("", ("path", "size", "files", "directories"), rows)
+    junction.say_stops("the summary", [] if cross else attached)
     if reply.total_only:
         say("a grant with --as or --users shows only the total")
     if reply.truncated:

@@ -16,6 +16,7 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import settings_for, volume_path
@@ -138,6 +139,7 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
                 raise
         else:
             if "admin" in roles or "mount" not in roles:
+                junction.require_no_junction(client, url.volume, url.subdir)
                 return TrashView(WholeTrash(client, url.volume))
     from keelfs.admin.volume import own_trash  # slow to import
 

@@ -5,6 +5,10 @@ from __future__ import annotations
 import errno
 import json
 import os
+import queue
+import threading
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Annotated, Any
 
 import typer
@@ -15,10 +19,13 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.changes import Change, Changes, Position, client_of, target_url
-from keelfs.cli.commands.shared_options import AdminOption
+from keelfs.cli.commands import junction
+from keelfs.cli.commands.shared_options import AdminOption, CrossOption
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import is_path
 from keelfs.protos import changelog_pb2
+
+_ATTACHED_MAX = 32  # each is a stream of its own
 
 
 def line(change: Change) -> str:
@@ -92,12 +99,16 @@ def watch(
         bool, typer.Option("--all", help="Also show refused and ineffective operations, and internal ones.")
     ] = False,
     only_range: Annotated[bool, typer.Option("--range", help="Show only the range and size of the node's changelog.")] = False,
+    cross: CrossOption = False,
     admin_at: AdminOption = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write one JSON object per change.")] = False,
 ) -> None:
     """Show who changes which path, as it happens or from the changelog. Ctrl-C ends it."""
     if only_range and (after or history or everything):
         raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
+    if cross and (after or only_range or not _names_tree(target)):
+        why = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own positions"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
         with asked(target, admin_at) as client:
@@ -112,8 +123,39 @@ def watch(
         server, volume, path = str(url), url.volume, url.subdir
     reader = client_of(server, admin_at, target)
     with Changes(reader, volume=volume, path=path, after=begin, done=not everything, once=history) as changes:
-        for change in changes:
+        attached = junction.below(reader, volume, path, cross=cross) if volume else []
+        junction.say_stops("the watch", [] if cross else attached)
+        if cross and not history and len(attached) > _ATTACHED_MAX:
+            raise ClientError(f"more than {_ATTACHED_MAX} volumes are attached there; watch the server instead")
+
+        def of_tree(name: str, top: bytes = b"") -> Iterator[Change]:
+            client = client_of(server, admin_at, target)
+            first = Position(client.of_volume(name).changelog_stat().first - 1) if history else None
+            with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as its:
+                yield from its
+
+        # With threads, `changes` could not be closed while one of them reads it.
+        sources = [of_tree(volume, path), *(of_tree(one.volume) for one in attached)] if cross else [changes]
+        for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
+
+
+def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:
+    """The changes of endless sources as they come. The first error ends them."""
+    waiting = queue.Queue[Change | Exception](_ATTACHED_MAX)
+
+    def read(source: Iterator[Change]) -> None:
+        try:
+            for change in source:
+                waiting.put(change)
+        except Exception as error:
+            waiting.put(error)
+
+    for source in sources:
+        threading.Thread(target=read, args=(source,), daemon=True).start()
+    while not isinstance(found := waiting.get(), Exception):
+        yield found
+    raise found
 
 
 def _names_tree(target: str) -> bool:

@@ -144,6 +144,7 @@ class WriteBudget:
         self.used = 0
         self.uploading = 0  # the part of `used` that is being uploaded
         self.peak = 0
+        self.lent = 0  # what the budgets of attached volumes use
         self._waiters: list[asyncio.Future[None]] = []
 
     @property
@@ -178,3 +179,28 @@ class WriteBudget:
         waiter = asyncio.get_running_loop().create_future()
         self._waiters.append(waiter)
         await waiter
+
+
+class BorrowedBudget(WriteBudget):
+    """The budget of an attached volume: what the client's other volumes leave of `whole`. It has at least `least_bytes`, so
+    that a volume whose store hangs does not stop the others."""
+
+    def __init__(self, whole: WriteBudget, memory: BlockMemory, least_bytes: int) -> None:
+        super().__init__(whole.limit_bytes, memory)
+        self._whole, self._least_bytes = whole, least_bytes
+
+    def take(self, size: int) -> None:
+        self._lend(size)
+        super().take(size)
+
+    def give(self, size: int) -> None:
+        self._lend(-size)
+        super().give(size)
+
+    def _lend(self, size: int) -> None:
+        whole = self._whole
+        limit_bytes = max(whole.limit_bytes - whole.used - (whole.lent - self.used), self._least_bytes)
+        if limit_bytes != self.limit_bytes:
+            self.limit_bytes = limit_bytes
+            self.wake()  # a waiter may have to flush more now
+        whole.lent += size

@@ -68,8 +68,10 @@ class StoreDataPath:
         log: Callable[[int], WriteLog] | None = None,
         group: CacheGroup | None = None,
         processes: DataProcesses | None = None,
+        shares: Transfers | None = None,
     ) -> None:
-        """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode."""
+        """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode.
+        `shares`: see Transfers."""
         self.on_commit: Callable[[Attr, bool], None] | None = None
         self.observer: ReadObserver | None = None
         self.group = group
@@ -89,6 +91,7 @@ class StoreDataPath:
             urls=urls,
             workers=threads,
             processes=processes,
+            shares=shares,
         )
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(

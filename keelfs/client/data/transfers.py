@@ -10,7 +10,7 @@ from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.disk_tier import DiskTier
-from keelfs.client.blocks.memory import BlockMemory, BlockRef, WriteBudget
+from keelfs.client.blocks.memory import BlockMemory, BlockRef, BorrowedBudget, WriteBudget
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.store_tier import StoreTier
@@ -32,7 +32,8 @@ _SPARE_THREADS: Final = 16
 
 
 class Transfers:
-    """`missed` is told of each fetch that the disk cache cannot answer. `workers` replaces all threads but the cache's."""
+    """`missed` is told of each fetch that the disk cache cannot answer. `workers` replaces all threads but the cache's.
+    `shares`: those of the client's first volume, whose memory and rates these use."""
 
     def __init__(
         self,
@@ -46,6 +47,7 @@ class Transfers:
         urls: UrlSource | None,
         workers: Workers | None,
         processes: DataProcesses | None = None,
+        shares: Transfers | None = None,
     ) -> None:
         self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
         self._processes = processes
@@ -55,6 +57,9 @@ class Transfers:
         if group is not None:  # it serves other members already, within the same limits
             down, memory = group.download, group.memory.whole
             dirty_bytes_max = min(dirty_bytes_max, settings.buffer_bytes - group.memory.limit_bytes)
+        if shares is not None:
+            memory, down, up = shares.limits
+        self.limits: tuple[BlockMemory, Pace, Pace] = memory, down, up
 
         def requests(name: str, at_once: int, pace: Pace) -> StoreRequests:
             threads = workers or Workers(name, at_once + _SPARE_THREADS)
@@ -62,7 +67,11 @@ class Transfers:
             return self._requests[-1]
 
         self._memory = memory
-        self.budget = WriteBudget(dirty_bytes_max, memory)
+        self.budget: WriteBudget = (
+            WriteBudget(dirty_bytes_max, memory)
+            if shares is None
+            else BorrowedBudget(shares.budget, memory, 2 * settings.block_bytes)
+        )
         self.read_ahead = ReadAhead(settings.block_bytes, settings.window_bytes_max, self._room_to_read_ahead, clock.time)
         self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
 

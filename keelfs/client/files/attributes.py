@@ -37,6 +37,7 @@ from keelfs.client.operations import (
     StatFs,
 )
 from keelfs.core.inode.acl import NAMES as ACL_NAMES
+from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
@@ -54,9 +55,8 @@ _STATFS_S: Final = 1.0
 _STATFS_MAX: Final = 100
 _CUT_OFF_S: Final = 1.0  # wait this long for the service before answering from memory
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.")  # xattr(7)
-_VIRTUAL: Final = (
-    b"keel."  # the server computes these for every directory (docs/concepts/quotas.md); any change below changes them
-)
+#: The server computes these for every directory (docs/concepts/quotas.md); any change below changes them.
+_VIRTUAL: Final = (b"keel.", ANY_JUNCTIONS)
 _TRUSTED: Final = b"trusted."
 _CAPABILITY: Final = b"security.capability"
 

@@ -23,7 +23,7 @@ Answer = Callable[[ReadTxn, Any], pb.Response]
 #: Versions are counted here.
 attr_of: Final = partial(encode_attr, shift=0)
 
-_VIRTUAL: Final = b"keel."  # attributes with accounts, which only the servers keep
+_VIRTUAL: Final = (b"keel.", b"system.keel.")  # attributes about accounts and junctions, which only the servers keep
 
 
 def sums_up(kind: str, message: Any) -> bool:

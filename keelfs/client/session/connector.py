@@ -34,7 +34,7 @@ from keelfs.client.session.refusals import refusal
 from keelfs.client.session.sender import RequestSender
 from keelfs.client.session.session import Session
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.volume_url import Address, VolumeUrl
+from keelfs.client.volume_url import Address, BelowJunction, VolumeUrl
 from keelfs.protocol.client_stream import ClientStream
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
@@ -341,6 +341,8 @@ class Connector:
             _log.error("cannot reach the metadata servers; this needs to be fixed", url=str(self._url), why=why)
 
     def _refusal(self, failed: NotFound) -> ClientError:
+        if failed.verdict is not None and failed.verdict.junction:
+            return BelowJunction(f"Cannot attach to {self._url}: {failed.verdict}.", failed.verdict.junction)
         return refusal(self._url, failed.end, self._why(failed), has_credentials=self._dialer.access.tls is not None)
 
     def _why(self, failed: NotFound) -> str:

@@ -113,6 +113,7 @@ class MetaClient:
         self.inode_ids = IdRanges(self, INODES)
         self.slice_ids = IdRanges(self, SLICES)
         self._name = name
+        self._make_router = router
         self._options = options or pb.Attach()
         self._intercept = intercept
         self._timeouts = timeouts
@@ -159,6 +160,15 @@ class MetaClient:
         )
         await client.connector.start()
         return client
+
+    async def connect_beside(self, volume: str) -> MetaClient:
+        """Attach to another volume of the cluster, with the same options. Raises ClientError."""
+        dialer = self.dialer
+        url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes))), volume)
+        node = dialer.placement.wish
+        return await MetaClient.connect(
+            url, self._name, access=dialer.access, options=self._options, router=self._make_router, node=node
+        )
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""

@@ -54,6 +54,7 @@ _BY_REASON: Final = {
     "no-volume": StreamEnd.NO_VOLUME,
     "no-subdir": StreamEnd.NO_DIRECTORY,
     "not-a-directory": StreamEnd.NO_DIRECTORY,
+    "junction": StreamEnd.NO_DIRECTORY,
     "denied": StreamEnd.NO_GRANT,
     "too-many-sessions": StreamEnd.FULL,
     "stalled": StreamEnd.STALLED,
@@ -75,6 +76,8 @@ class StreamEnded(ClientError):
     """The stream has ended. `end` classifies the cause, the text is for people. `verdict`: the service itself reported it, so
     it applies to the whole cluster, not only to this connection. `hint`: the leader, according to this node. `pending`: there
     was no answer, and the attach may still take effect. `reset`: the node has reset the connection, as a busy follower does."""
+
+    junction = ""  # as in End
 
     def __init__(
         self,
@@ -201,7 +204,9 @@ def _from_end_frame(end: pb.End) -> StreamEnded:
         with contextlib.suppress(ClientError):
             referral.append(parse_address(text))
     text = f"{detail} ({end.reason})" if end.reason else detail
-    return StreamEnded(what, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
+    ended = StreamEnded(what, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
+    ended.junction = end.junction
+    return ended
 
 
 def _tls_failure(error: ssl.SSLError) -> StreamEnded:

@@ -24,6 +24,8 @@ KNOWN: Final = IMMUTABLE | APPEND | NODUMP | NOATIME | SYNC
 TRASH: Final = 1 << 31
 #: An entry of the trash, which has a removal record (space/budgets.py). Programs see a link count of 0. Not a kernel flag.
 TRASHED: Final = 1 << 30
+#: A directory at which clients show another volume (junctions.py). Not a kernel flag.
+JUNCTION: Final = 1 << 29
 #: Not charged to the owner and the group.
 UNOWNED: Final = TRASH | TRASHED
 #: Changed by root only (CAP_LINUX_IMMUTABLE).
@@ -49,6 +51,12 @@ def require_free(inode: Inode) -> None:
     if inode.flags & (PRIVILEGED | TRASH):
         why = "immutable" if inode.flags & IMMUTABLE else "append-only" if inode.flags & APPEND else "the trash's own"
         raise FsError(errno.EPERM, f"inode {inode.ino} is {why}")
+
+
+def require_no_junction(inode: Inode) -> None:
+    """EBUSY for a junction, as for a mount point."""
+    if inode.flags & JUNCTION:
+        raise FsError(errno.EBUSY, f"directory {inode.ino} is a junction; detach its volume with `keelfs volume detach`")
 
 
 def require_open(directory: Inode) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage
-from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable
+from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable, require_no_junction
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
@@ -73,12 +73,13 @@ def require_root(cred: Cred, what: str) -> None:
 def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred) -> None:
     """Check that the caller may remove a name from a directory. This needs write permission; in a sticky directory also
     ownership of the directory or the inode. Nobody may remove names from an append-only directory, or names of immutable or
-    append-only inodes."""
+    append-only inodes. A junction is EBUSY."""
     if directory.flags or victim.flags:
         require_mutable(directory)
         require(txn, directory, WRITE | EXEC, cred)
         if directory.flags & APPEND:
             require_free(directory)
+        require_no_junction(victim)
         require_free(victim)
     if not cred.enforce:
         return

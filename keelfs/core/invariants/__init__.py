@@ -16,6 +16,7 @@ from keelfs.core.invariants import (
     clients,
     clones,
     contents,
+    junctions,
     namespace,
     numbers,
     removals,
@@ -76,6 +77,7 @@ RULES: Final[dict[int, str]] = {
     49: "Names, ages and heads of snapshots agree with their records, and the space of each equals a recount of its versions.",
     50: "A saved version has a snapshot, a history with a saved inode, and a key in the list of changes; "
     "a listed key has a version.",
+    60: "A junction is an immutable directory that names a volume, and exactly the junctions are listed.",
 }
 
 
@@ -98,6 +100,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     clones.check,
     succession.check,
     attributes.check,
+    junctions.check,
 )
 
 

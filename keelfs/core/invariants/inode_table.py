@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from keelfs.core.inode.inode_flags import TRASH, TRASHED
+from keelfs.core.inode.inode_flags import JUNCTION, TRASH, TRASHED
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.invariants.workspace import Workspace
 from keelfs.core.model import Inode
@@ -22,6 +22,7 @@ DIRECTORY: Final = 0o4
 REGULAR: Final = 0o10
 SYMLINK: Final = 0o12
 
+_OF_TRASH, _JUNCTION = 1, 2
 _COPIED: Final = ("mode", "uid", "gid", "nlink", "size", "volume", "parent", "allocated", "next_cookie")
 
 
@@ -33,9 +34,10 @@ class InodeTable:
         self.charged = workspace.column("Q", rows)  # bytes
         self.uid, self.gid, self.nlink, self.volume = (workspace.column("I", rows) for _ in range(4))
         self.mode = workspace.column("H", rows)
-        self._type, self._is_rare, self._is_of_trash = (workspace.column("B", rows) for _ in range(3))
+        self._type, self._is_rare, self._marks = (workspace.column("B", rows) for _ in range(3))
         self.is_trashed = workspace.column("B", rows)  # an entry of the trash
         self.of_trash: set[int] = set()  # directories of the trash itself
+        self.junctions: list[int] = []
         self.has_rare = False
         self._rows = rows
         self._missing = 0  # numbers below the last one that was found
@@ -53,13 +55,14 @@ class InodeTable:
             (self.charged, map(bytes_of, inodes)),
             (self._type, [mode >> 12 for mode in of["mode"]]),
             (self._is_rare, map(any, rare)),
-            (self._is_of_trash, [bool(flags & TRASH) for flags in of["flags"]]),
+            (self._marks, [_OF_TRASH if flags & TRASH else _JUNCTION if flags & JUNCTION else 0 for flags in of["flags"]]),
             (self.is_trashed, [bool(flags & TRASHED) for flags in of["flags"]]),
         ):
             column[row : row + len(inodes)] = array(column.format, values)
 
     def finish(self) -> None:
-        self.of_trash = {self.number[row] for row in rows_with(self._is_of_trash, 1)}
+        self.of_trash = {self.number[row] for row in rows_with(self._marks, _OF_TRASH)}
+        self.junctions = [self.number[row] for row in rows_with(self._marks, _JUNCTION)]
         self.has_rare = next(rows_with(self._is_rare, 1), None) is not None
 
     def rows_of(self, kind: int) -> Iterator[int]:

@@ -163,6 +163,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.CHANGED: Kind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.MOVE: Kind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
+    keys.JUNCTION: Kind(_U32 + 1, _U32 + _VOLUME_NAME_MAX, _value(codec.decode_counter)),
     keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
     keys.RAFT_GROUP: _exactly(1, groups.decode_group),
     keys.PLACE: Kind(1, _VOLUME_NAME_MAX, _value(groups.decode_place)),

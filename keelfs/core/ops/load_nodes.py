@@ -12,14 +12,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import formats
 from keelfs.core.codec import Load
 from keelfs.core.context import Context, load
 from keelfs.core.data import digests, extents, slices
 from keelfs.core.data.extents import Held
 from keelfs.core.entry import LoadNodes, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl, acl_store, usage, xattrs
-from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED, UNOWNED
+from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
+from keelfs.core.inode.inode_flags import IMMUTABLE, JUNCTION, TRASH, TRASHED, UNOWNED
 from keelfs.core.inode.usage import Cost
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from keelfs.core.model import (
@@ -32,6 +33,7 @@ from keelfs.core.model import (
     ORIGIN_SHIFT,
     SYMLINK_MAX,
     XATTR_LIST_MAX,
+    XATTR_NAME_MAX,
     XATTR_VALUE_MAX,
     ZEROS,
     Extent,
@@ -269,6 +271,8 @@ class _Batch:
         if is_dir:
             nlink, cookie = 2, FIRST_COOKIE
         attributes = (0, 0, 0, node.flags, 0)
+        if node.flags & JUNCTION and formats.of_state(self._txn) >= formats.GROUPS:
+            self._add_junction(ino, node)
         if node.xattrs or node.acl or node.default_acl:
             listed, access, default, attribute_bytes = self._put_attributes(ino, node)
             attributes = (listed, access, default, node.flags, attribute_bytes)
@@ -276,6 +280,13 @@ class _Batch:
         fields = (Ino(ino), node.mode, node.uid, node.gid, nlink, size, self._volume, parent, rdev, allocated, cookie)
         times = (node.atime_ns, node.mtime_ns, node.ctime_ns, node.btime_ns)
         return Inode(*fields, *times, version, version, *attributes)
+
+    def _add_junction(self, ino: int, node: LoadedNode) -> None:
+        if node.mode >> 12 != _DIR or not node.name or not node.flags & IMMUTABLE:
+            raise FsError(errno.EINVAL, f"a junction cannot have the mode {node.mode:o} and the flags {node.flags:#x}")
+        target = dict(node.xattrs).get(junctions.TARGET, b"").decode("latin-1")
+        junctions.require_unlisted(self._txn, self._volume, target)
+        junctions.enlist(self._txn, self._volume, ino, target)
 
     def _earlier(self, number: int, kind: int = 0) -> Inode:
         """A node that was loaded before and is not a directory."""
@@ -318,10 +329,12 @@ class _Batch:
         """Write the node's attributes. Returns the inode's fields xattr_bytes, acl, default_acl and attribute_bytes."""
         listed, size, numbers = 0, 0, [0, 0]
         for name, value in node.xattrs:
-            xattrs.require_name(name)
-            if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or self._txn.get(keys.xattr(ino, name)) is not None:
-                raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes cannot be")
-            self._txn.put(keys.xattr(ino, name), value)
+            before = self._txn.get(keys.xattr(ino, name[:XATTR_NAME_MAX]))
+            if name != junctions.TARGET or before != value:  # only `_add_junction` writes that one
+                xattrs.require_name(name)
+                if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or before is not None:
+                    raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes cannot be")
+                self._txn.put(keys.xattr(ino, name), value)
             listed, size = listed + xattrs.listed(name), size + len(name) + len(value)
         for at, (name, value) in enumerate(zip(acl.NAMES, (node.acl, node.default_acl), strict=True)):
             if value:

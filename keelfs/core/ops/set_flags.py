@@ -11,7 +11,7 @@ import errno
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Result, SetFlags
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import KNOWN, NODUMP, PRIVILEGED, TRASH, TRASHED, require_free
+from keelfs.core.inode.inode_flags import KNOWN, NODUMP, PRIVILEGED, TRASH, TRASHED, require_free, require_no_junction
 from keelfs.core.inode.permission import require_owner, require_root
 from keelfs.core.snapshots import catalog
 from keelfs.core.tree import directory
@@ -26,6 +26,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
         raise FsError(errno.EOPNOTSUPP, "flags are for regular files and directories")
     if inode.flags & TRASH:
         require_free(inode)
+    require_no_junction(inode)
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:
         require_root(op.cred, "making a file immutable or append-only, or ending that")

@@ -21,8 +21,8 @@ from keelfs.core.context import load_known
 from keelfs.core.data import extents
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl_store, xattrs
-from keelfs.core.inode.inode_flags import PRIVILEGED, UNOWNED
+from keelfs.core.inode import acl_store, junctions, xattrs
+from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED, UNOWNED
 from keelfs.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
 from keelfs.core.model import ClonePiece, Inode
 from keelfs.core.txn import ReadTxn
@@ -114,8 +114,8 @@ def _shown(trail: Sequence[_Level], name: bytes) -> str:
 
 
 def _owned(inode: Inode, cred: Cred) -> Inode:
-    """The inode as it is in the copy. The trash's own directories and its entries become ordinary ones."""
-    if inode.flags & UNOWNED:
+    """The inode as it is in the copy. The trash's own directories, its entries and junctions become ordinary ones."""
+    if inode.flags & (UNOWNED | JUNCTION):
         inode = inode._replace(flags=0)
     if cred.uid == 0:
         return inode
@@ -141,7 +141,7 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
             size += _weight(value)
-        elif cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN):
+        elif key[9:] != junctions.TARGET and (cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN)):
             attributes.append((key[9:], value))
             size += _WORK_BYTES + len(value)
         # A piece must fit into a log entry. Further pieces carry only the inode's number and more of its contents.

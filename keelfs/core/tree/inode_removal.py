@@ -9,7 +9,8 @@ from keelfs.core import keys
 from keelfs.core.context import Context
 from keelfs.core.data import extents
 from keelfs.core.data.slices import release
-from keelfs.core.inode import acl_store
+from keelfs.core.inode import acl_store, junctions
+from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.lock import lock_table
 from keelfs.core.model import Inode
 from keelfs.core.txn import WriteTxn
@@ -70,6 +71,8 @@ def _remove(txn: WriteTxn, inode: Inode, *, locked: bool) -> int:
     """Delete an inode that has no chunks. Returns the work for its attributes and locks."""
     work = 0
     if inode.xattr_bytes:
+        if inode.flags & JUNCTION:
+            junctions.unlist(txn, inode)
         for key in [key for key, _ in txn.scan(keys.xattrs(inode.ino))]:
             txn.delete(key)
             work += 1

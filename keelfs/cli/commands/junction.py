@@ -1,0 +1,121 @@
+"""`keelfs volume attach|detach|junctions`, and how other commands find the junctions below a path."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import Annotated, NamedTuple
+
+import typer
+
+from keelfs.admin_client import AdminClient, asked
+from keelfs.base.console import counted, emit_json, emit_table, say
+from keelfs.base.errors import ClientError
+from keelfs.base.printable import plain
+from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption
+from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
+from keelfs.config.target import located, volume_path
+
+_NAMED_MAX = 5
+
+_PlaceArgument = Annotated[
+    str, typer.Argument(metavar="PATH|URL", help="A directory on a mount, or keel://host[:port]/volume/path.")
+]
+
+
+class Attached(NamedTuple):
+    """A volume at a junction. `path`: from the directory that was asked about; empty if the servers cannot tell."""
+
+    path: str
+    volume: str
+
+
+def attach(
+    volume: Annotated[str, typer.Argument(metavar="VOLUME", help="The name of a volume of the same cluster.")],
+    target: _PlaceArgument,
+    admin_at: AdminOption = "",
+) -> None:
+    """Show a volume as a directory of another. The directory must be empty, or is created."""
+    url, path = _junction_at(target)
+    with asked(str(url), admin_at, target) as client:
+        client.volume(volume)  # a junction knows only a name, so the servers would accept any
+        client.set_junction(url.volume, path, volume)
+    say(f"volume {volume} is attached at {target}")
+
+
+def detach(target: _PlaceArgument, admin_at: AdminOption = "") -> None:
+    """Turn a junction into an empty directory. The attached volume keeps its files."""
+    url, path = _junction_at(target)
+    with asked(str(url), admin_at, target) as client:
+        client.set_junction(url.volume, path, "")
+    say(f"{target} is an empty directory now")
+
+
+def list_junctions(
+    target: _PlaceArgument = ".",
+    cross: CrossOption = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List the junctions below a directory."""
+    url, path = volume_path(target)
+    with asked(str(url), admin_at, target) as client:
+        found = (reached if cross else own)(client, url.volume, path)
+    if as_json:
+        emit_json([one._asdict() for one in found])
+    else:
+        emit_table("", ("path", "volume"), found)
+
+
+def _junction_at(target: str) -> tuple[VolumeUrl, bytes]:
+    """Like `volume_path`, but a junction means itself, not the root of its volume."""
+    if target.startswith(SCHEME):
+        return volume_path(target)
+    above, name = os.path.split(os.path.abspath(target))
+    url, path = volume_path(os.fspath(located(above)))
+    return url, (path + b"/" + os.fsencode(name)).lstrip(b"/")
+
+
+def below(client: AdminClient, volume: str, path: bytes, *, cross: bool) -> list[Attached]:
+    """With `cross`: all volumes that are reached from a directory, each once. Otherwise the directory's own junctions, for
+    `say_stops`; none if the servers do not tell. Raises BelowJunction if the path itself leads through one."""
+    try:
+        return (reached if cross else own)(client, volume, path)
+    except ClientError as error:
+        if cross or isinstance(error, BelowJunction):
+            raise
+        return []
+
+
+def require_no_junction(client: AdminClient, volume: str, path: bytes) -> None:
+    """For commands whose calls do not look the path up. Raises BelowJunction, with which the command starts again (main.py)."""
+    if path:
+        below(client, volume, path, cross=False)
+
+
+def root_of(url: VolumeUrl, attached: Attached) -> str:
+    """The URL of an attached volume, at the same servers."""
+    return str(replace(url, volume=attached.volume, subdir=b""))
+
+
+def say_stops(what: str, found: list[Attached]) -> None:
+    if found:
+        named = ", ".join(f"{plain(one.path) or '?'} (volume {one.volume})" for one in found[:_NAMED_MAX])
+        more = ", ..." if len(found) > _NAMED_MAX else ""
+        say(f"{what} stops at {counted(len(found), 'junction', 'junctions')}: {named}{more}; --cross-junctions goes on")
+
+
+def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
+    skipped = len(b"/" + path.strip(b"/")) + bool(path.strip(b"/"))
+    return [Attached(os.fsdecode(one.path[skipped:]), one.target) for one in client.junctions(volume, path)]
+
+
+def reached(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
+    found, seen = own(client, volume, path), {volume}
+    kept = []
+    for one in found:  # it grows meanwhile
+        if one.volume not in seen:
+            seen.add(one.volume)
+            kept.append(one)
+            found += [Attached(f"{one.path}/{more.path}", more.volume) for more in own(client, one.volume, b"")]
+    return sorted(kept)

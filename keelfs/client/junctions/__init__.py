@@ -1,0 +1,6 @@
+"""Crosses junctions (docs/concepts/junctions.md): one tree of several volumes, each with a file system of its own.
+
+routing.py    Junctions        the Operations that callers use; sends each call to the volume of its inode
+volumes.py    AttachedVolumes  which junction shows which volume; opens and closes the volumes' clients
+homes.py      Homes            which volume has an inode
+"""

@@ -1,0 +1,37 @@
+"""Remembers the volume of every inode that was seen below a junction.
+
+It forgets nothing, because a program may keep an inode number for any time. Neighbouring numbers share a bitmap, so that
+100 million files take some 50 MB.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Generic, TypeVar
+
+from keelfs.core.snapshots.namespace import INO_BITS
+
+T = TypeVar("T")
+
+_SHIFT: Final = 10
+_LOW: Final = (1 << _SHIFT) - 1
+#: An inode of a snapshot is in the same volume as the live one.
+_LIVE: Final = (1 << INO_BITS) - 1
+
+
+class Homes(Generic[T]):
+    """`default` is the home of all other inodes."""
+
+    def __init__(self, default: T) -> None:
+        self._default = default
+        self._bitmaps: dict[int, dict[T, int]] = {}
+
+    def add(self, ino: int, home: T) -> None:
+        bitmaps = self._bitmaps.setdefault((ino & _LIVE) >> _SHIFT, {})
+        bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
+
+    def of(self, ino: int) -> T:
+        if bitmaps := self._bitmaps.get((ino & _LIVE) >> _SHIFT):
+            for home, bits in bitmaps.items():
+                if bits >> (ino & _LOW) & 1:
+                    return home
+        return self._default

@@ -1,0 +1,338 @@
+"""The Operations of a tree of volumes: each call goes to the file system that has its inode.
+
+Until a lookup or a listing shows a junction, only these two calls pass through here. All others go straight to the top volume.
+
+For a kernel, the lookup of a junction returns attributes with the flag JUNCTION. Drivers do not let it cache those, so it asks
+for the real ones before it checks a permission. Without a kernel, the lookup itself waits for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
+from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume, VolumeClient, VolumeKernel
+from keelfs.client.operations import PART_OF, Caller, DirItem, KernelCache, Opened, Operations
+from keelfs.core.inode.inode_flags import JUNCTION
+from keelfs.core.inode.junctions import ROOT, TARGET
+from keelfs.core.snapshots.namespace import is_live
+
+if TYPE_CHECKING:
+    from keelfs.client.files.attributes import Attributes
+    from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.listings import Listings
+    from keelfs.client.files.locks import Locks
+    from keelfs.client.files.namespace import Namespace
+
+#: Turns the result of a volume's call into the caller's.
+_Show = Callable[[Volume, Any], Any]
+
+#: The part of each call, including those that only programs without a kernel make.
+_PARTS: Final = PART_OF | {"clone": "names", "link_over": "names", "open_own": "io", "by_name": "listings"}
+#: Calls with a second inode, and its place among the arguments after the first.
+_SECOND: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
+
+
+def _method(client: VolumeClient, name: str) -> Any:
+    return getattr(getattr(client.operations, _PARTS[name]) if name in _PARTS else client.operations, name)
+
+
+def _unchanged(volume: Volume, result: Any) -> Any:
+    return result
+
+
+class Junctions:
+    """Implements Operations. `start`: see AttachedVolumes. The five parts have only the calls of _PARTS."""
+
+    names: Namespace
+    attributes: Attributes
+    io: FileIo
+    locks: Locks
+    listings: Listings
+
+    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]]) -> None:
+        first = top.operations
+        self.volumes = AttachedVolumes(top, start)
+        self.root, self.acl = first.root, first.acl
+        self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s = first.entry_ttl_s, first.attr_ttl_s, first.negative_ttl_s
+        self.check_lease, self.lease_left_s = first.check_lease, first.lease_left_s
+        self._top = top
+        self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
+        self._is_routing = False
+        self.wrap(lambda operations: operations)
+
+    def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
+        """Send the top volume's calls to a wrapper of its operations. Call this before the first one."""
+        first = self._top.operations = wrapper(self._top.operations)
+        self._first_lookup, self._first_readdir = first.names.lookup, first.listings.readdir
+        calls = {name: getattr(getattr(first if name in PART_OF else self._top.files, _PARTS[name]), name) for name in _PARTS}
+        self._use(calls | {"lookup": self._top_lookup, "readdir": self._top_readdir})
+
+    def _use(self, calls: dict[str, Any]) -> None:
+        parts: Any = SimpleNamespace(**calls)
+        self.names = self.attributes = self.io = self.locks = self.listings = parts
+
+    def _start_routing(self) -> None:
+        if self._is_routing:
+            return
+        shows: dict[str, _Show] = dict.fromkeys(("mkdir", "mknod", "symlink", "getattr", "setattr"), self._show_attr)
+        shows |= {"create": self._show_created, "tmpfile": self._show_created, "by_name": self._show_page}
+        calls: dict[str, Any] = {name: partial(self._call, name, shows.get(name, _unchanged)) for name in _PARTS}
+        calls |= {name: partial(self._call_for_two, name) for name in _SECOND}
+        own = ("lookup", "getxattr", "release", "opendir", "readdir", "releasedir")
+        self._use(calls | {name: getattr(self, f"_{name}") for name in own})
+        self.lease_left_s = lambda: 0.0  # a driver does not know for which volume it asks
+        self._is_routing = True
+
+    # before the first junction
+
+    def _top_lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
+        found = self._first_lookup(parent, name, caller)
+        if found is None or (type(found) is Attr and not found.inode_flags & JUNCTION):
+            return found
+        return self._looked_up(found, self.volumes.top)
+
+    def _top_readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
+        found = self._first_readdir(ino, fh, cookie, plus=plus)
+        return self._show_items(self.volumes.top, found) if isinstance(found, Sequence) else self._listed(found)
+
+    async def _listed(self, found: Awaitable[Sequence[DirItem]]) -> Sequence[DirItem]:
+        return self._show_items(self.volumes.top, await found)
+
+    # routing
+
+    def _call(self, name: str, show: _Show, ino: int, *arguments: Any, **options: Any) -> Any:
+        found = self.volumes.find(ino)
+        if found is not None:
+            return self._call_at(found, name, show, *arguments, **options)
+        return self._call_later(self.volumes.reach(ino), name, show, _kept(arguments), options)
+
+    def _call_at(self, at: tuple[Volume, VolumeClient, int], name: str, show: _Show, *arguments: Any, **options: Any) -> Any:
+        volume, client, ino = at
+        if client is not self._top:  # the driver checks the top's lease
+            volume.used_s = time.monotonic()
+            if (renewal := client.files.check_lease()) is not None:
+                return self._call_later(_after(renewal, at), name, show, _kept(arguments), options)
+        result = _method(client, name)(ino, *arguments, **options)
+        return self._awaited(volume, result, show) if hasattr(result, "__await__") else show(volume, result)
+
+    async def _call_later(
+        self, at: Awaitable[tuple[Volume, VolumeClient, int]], name: str, show: _Show, arguments: list[Any], options: Any
+    ) -> Any:
+        return await result_of(self._call_at(await at, name, show, *arguments, **options))
+
+    async def _awaited(self, volume: Volume, result: Awaitable[Any], show: _Show) -> Any:
+        volume.calls += 1
+        try:
+            return show(volume, await result)
+        finally:
+            volume.calls -= 1
+
+    async def _call_for_two(self, name: str, ino: int, *arguments: Any) -> Any:
+        rest, at = list(arguments), _SECOND[name]
+        other, _, rest[at] = await self.volumes.reach(rest[at])
+        first = await self.volumes.reach(ino)
+        if first[0] is not other:
+            raise FsError(errno.EXDEV, f"the two places are in the volumes {first[0].name!r} and {other.name!r}")
+        return await result_of(self._call_at(first, name, _unchanged, *rest))
+
+    @contextlib.asynccontextmanager
+    async def using(self, ino: int) -> AsyncIterator[tuple[VolumeClient, int]]:
+        """The client of an inode's volume, which stays open meanwhile, and the inode's number there. Raises FsError."""
+        volume, client, ino = await self.volumes.reach(ino)
+        volume.calls += 1
+        try:
+            yield client, ino
+        finally:
+            volume.calls -= 1
+
+    def client_at(self, ino: int) -> VolumeClient:
+        """The client of an inode that is open, or was just looked up. Otherwise it may be the top's."""
+        found = self.volumes.find(ino) if self._is_routing else None
+        return self._top if found is None else found[1]
+
+    def recall(self, ino: int, volume: str) -> None:
+        """Learn of an inode that was found in another way, such as before a fork."""
+        if (home := self.volumes.named(volume)) is not self.volumes.top:
+            self.volumes.homes.add(ino, home)
+            self._start_routing()
+
+    # calls that need more
+
+    def _lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
+        if name == b".." and (junction := self.volumes.junctions.get(parent)) is not None:
+            return self.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None)
+        found = self._call("lookup", self._show_entry, parent, name, caller)
+        return found if found is None or self.volumes.kernel is not None else self._looked_up(found)
+
+    async def _looked_up(self, answer: Attr | Awaitable[Attr | None], volume: Volume | None = None) -> Attr | None:
+        """`volume`: whose answer it is, unless `_show_entry` has seen it."""
+        found = answer if isinstance(answer, Attr) else await answer
+        if found is None:
+            return None
+        found = found if volume is None else self._show_entry(volume, found)
+        if self.volumes.kernel is None and found.ino in self.volumes.junctions:
+            return await result_of(self.attributes.getattr(found.ino, None))
+        return found
+
+    def _getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
+        """Commands ask for these two, to find the volume of a path (config/target.py)."""
+        if name == TARGET and (junction := self.volumes.junctions.get(ino)) is not None:
+            return self._target(junction)
+        if name == ROOT:
+            return self._root(ino)
+        return self._call("getxattr", _unchanged, ino, name, caller)
+
+    async def _root(self, ino: int) -> bytes:
+        if (volume := (await self.volumes.reach(ino))[0]) is self.volumes.top:
+            raise FsError(errno.ENODATA)
+        return b"%d" % volume.root
+
+    async def _target(self, junction: Junction) -> bytes:
+        if junction.volume is not None:  # also while the volume above is away
+            return junction.volume.name.encode()
+        if not (target := await self.volumes.target_of(junction)):
+            raise FsError(errno.ENODATA)
+        return target.encode()
+
+    def _release(self, ino: int, fh: int) -> None:
+        if (client := self.volumes.homes.of(ino).client) is not None:
+            client.operations.locks.release(ino, fh)
+
+    async def _opendir(self, ino: int, caller: Caller) -> Opened:
+        """The handle stays with its volume, even if the junction is detached."""
+        at = await self.volumes.reach(ino)
+        opened: Opened = await result_of(self._call_at(at, "opendir", _unchanged, caller))
+        if at[1] is not self._top:
+            self._directories[opened.fh] = at
+        return opened
+
+    def _directory(self, ino: int, fh: int) -> tuple[Volume, VolumeClient, int]:
+        return self._directories.get(fh) or (self.volumes.top, self._top, ino)
+
+    def _readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
+        return self._call_at(self._directory(ino, fh), "readdir", self._show_items, fh, cookie, plus=plus)
+
+    def _releasedir(self, ino: int, fh: int) -> None:
+        _, client, ino = self._directory(ino, fh)
+        self._directories.pop(fh, None)
+        client.operations.listings.releasedir(ino, fh)
+
+    # results
+
+    def _show_attr(self, volume: Volume, attr: Attr) -> Attr:
+        if volume is self.volumes.top:
+            return attr
+        if attr.ino != volume.root or volume.junction is None:
+            self.volumes.homes.add(attr.ino, volume)
+            return attr
+        volume.root_attr = shown_at(attr, volume.junction.attr)
+        return volume.root_attr
+
+    def _show_created(self, volume: Volume, made: tuple[Attr, Opened]) -> tuple[Attr, Opened]:
+        return self._show_attr(volume, made[0]), made[1]
+
+    def _show_entry(self, volume: Volume, attr: Any) -> Any:
+        """For the attributes, if any, that a name leads to. They tell of new junctions, and of detached ones."""
+        junctions = self.volumes.junctions
+        if attr is None:
+            return None
+        junction = junctions.get(attr.ino)
+        if junction is None or junction.attr.data_version < attr.data_version:  # a listing may have older attributes
+            if not (attr.inode_flags & JUNCTION and is_live(attr.ino)):
+                junctions.pop(attr.ino, None)
+                return self._show_attr(volume, attr)
+            junction = junctions[attr.ino] = Junction(self._show_attr(volume, attr), volume)
+        self._start_routing()
+        shown = junction.volume if junction.volume is not None and junction.volume.junction is junction else None
+        if shown is not None and shown.root_attr is not None:
+            return as_junction(shown.root_attr)
+        return junction.attr if self.volumes.kernel is None else as_junction(junction.attr, permissions=0)
+
+    def _show_items(self, volume: Volume, items: Sequence[DirItem]) -> Sequence[DirItem]:
+        if not self._is_routing:
+            for item in items:
+                if item.attr is not None and item.attr.inode_flags & JUNCTION:
+                    break
+            else:
+                return items
+        return [self._show_item(volume, item) for item in items]
+
+    def _show_item(self, volume: Volume, item: DirItem) -> DirItem:
+        if item.attr is not None:
+            attr = self._show_entry(volume, item.attr)
+            if item.ino not in self.volumes.junctions:
+                return item
+            return item._replace(attr=attr if self.volumes.kernel is None else None)
+        if volume is not self.volumes.top:
+            self.volumes.homes.add(item.ino, volume)
+        return item._replace(ino=volume.shown(item.ino)) if item.ino == volume.root else item
+
+    def _show_page(self, volume: Volume, page: tuple[list[DirItem], bytes | None] | None) -> Any:
+        return page and (list(self._show_items(volume, page[0])), page[1])
+
+    # the rest of Operations
+
+    def _clients(self) -> list[VolumeClient]:
+        return [self._top, *self.volumes.open.values()]
+
+    def attach_kernel(self, cache: KernelCache) -> None:
+        self.volumes.kernel = cache
+        self._top.operations.attach_kernel(VolumeKernel(self.volumes, cache, self.volumes.top))
+
+    def is_cut_off(self) -> bool:
+        return any(client.operations.is_cut_off() for client in self._clients())
+
+    def looks_again(self, pid: int) -> None:
+        for client in self._clients():
+            client.operations.looks_again(pid)
+
+    def forget(self, inodes: Sequence[int]) -> None:
+        if not self._is_routing:
+            self._top.operations.forget(inodes)
+            return
+        for ino in inodes:
+            if (client := self.volumes.homes.of(ino).client) is not None:
+                client.operations.forget((ino,))
+
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        return self._top.operations.written_before(ino, fh, offset, count)
+
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Any:
+        return self._call("fsync", _unchanged, ino, fh, datasync)
+
+    def fsyncdir(self, ino: int, fh: int) -> Any:
+        return self._call_at(self._directory(ino, fh), "fsyncdir", _unchanged, fh)
+
+    async def syncfs(self) -> None:
+        """Of all volumes, even if one fails."""
+        if not self._is_routing:
+            await result_of(self._top.operations.syncfs())
+            return
+        syncing = [result_of(client.operations.syncfs()) for client in self._clients()]
+        for outcome in await asyncio.gather(*syncing, self.volumes.closed(), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+
+def _kept(arguments: Sequence[Any]) -> list[Any]:
+    """For a call that has to wait: the data of a write is valid only until then."""
+    return [memoryview(bytes(one)) if isinstance(one, memoryview) else one for one in arguments]
+
+
+async def _after(renewal: Awaitable[None], at: tuple[Volume, VolumeClient, int]) -> tuple[Volume, VolumeClient, int]:
+    at[0].calls += 1
+    try:
+        await renewal
+    finally:
+        at[0].calls -= 1
+    return at

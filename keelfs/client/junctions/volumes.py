@@ -1,0 +1,286 @@
+"""The volumes of one client: which junction shows each, and their sessions.
+
+Rules
+ - The root of an attached volume has the inode number of its junction. So looking the junction up needs no session, and
+   never holds the parent's lock in the kernel while a volume is away. The first call about the root opens the volume.
+ - A client shows a volume at one junction, because the kernel allows a directory only one name. Others give ELOOP.
+ - A volume without open files closes after IDLE_S, or when more than OPEN_MAX are open. Its next call opens it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Final
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import cancel_all, result_of
+from keelfs.client.attr import Attr
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.junctions.homes import Homes
+from keelfs.client.operations import Caller, KernelCache, Operations
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.core.inode.junctions import TARGET
+
+OPEN_MAX: Final = 32
+IDLE_S: Final = 300.0
+RETRY_S: Final = 1.0  # calls get the error of a failed opening for so long
+#: Not ENOENT for a missing volume: rsync and rm would take that for a file that has just been removed.
+_ERRNO: Final[dict[int, int]] = {
+    ExitCode.NO_VOLUME: errno.ENXIO,
+    ExitCode.UNAVAILABLE: errno.EHOSTDOWN,
+    ExitCode.DENIED: errno.EACCES,
+    ExitCode.USAGE: errno.EOPNOTSUPP,
+}
+#: Each client numbers its handles from another multiple of this, because drivers tell handles apart by number.
+_HANDLES: Final = 1 << 32
+_FIRST_HANDLES: Final = 1 << 23
+
+_log = get_logger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class VolumeClient:
+    """The open parts of a volume. `operations`: `files`, or a wrapper of it."""
+
+    meta: MetaClient
+    files: FileSystem
+    operations: Operations
+    close: Callable[[], Awaitable[None]] | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the session is over for good. One without a grant keeps asking."""
+        return self.meta.sender.error is not None and not self.files.io.denied
+
+
+@dataclass(slots=True, eq=False)
+class Junction:
+    """`attr`: of the directory itself. `volume`: the one that it names, once that is known."""
+
+    attr: Attr
+    above: Volume
+    volume: Volume | None = None
+    complaint: str = ""  # the last one that was logged
+
+
+@dataclass(slots=True, eq=False)
+class Volume:
+    name: str
+    client: VolumeClient | None = None
+    junction: Junction | None = None  # where it is shown
+    root: int = 0  # the real number, once it has been open
+    root_attr: Attr | None = None  # as last shown
+    calls: int = 0  # under way
+    used_s: float = 0.0
+    may_cache: bool = True
+    opening: asyncio.Task[FsError | None] | None = None  # after a failure it stays for RETRY_S
+    closing: asyncio.Task[None] | None = None
+
+    def shown(self, ino: int) -> int:
+        """The number under which callers know one of its inodes."""
+        return self.junction.attr.ino if ino == self.root and self.junction is not None else ino
+
+    def way_up(self) -> Iterator[Volume]:
+        """This volume, and those through which it is reached."""
+        volume: Volume | None = self
+        while volume is not None:
+            yield volume
+            volume = None if volume.junction is None else volume.junction.above
+
+
+class AttachedVolumes:
+    """`start` opens the volume with a name, and raises ClientError or FsError."""
+
+    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]]) -> None:
+        self.top = Volume(top.meta.url.volume, top)
+        self.homes = Homes(self.top)
+        self.junctions: dict[int, Junction] = {}
+        self.open: dict[Volume, VolumeClient] = {}  # without the top
+        self.kernel: KernelCache | None = None
+        self.has_lost = False  # written data of an attached volume
+        self._start = start
+        self._by_name = {self.top.name: self.top}
+        self._openings = count(_FIRST_HANDLES)
+        self._watching: asyncio.Task[None] | None = None
+
+    def named(self, name: str) -> Volume:
+        return self._by_name.setdefault(name, Volume(name))
+
+    def find(self, ino: int) -> tuple[Volume, VolumeClient, int] | None:
+        """The volume of an inode, its client, and the inode's number there. None: call `reach`."""
+        junction = self.junctions.get(ino)
+        if junction is None:
+            home = self.homes.of(ino)
+            return None if home.client is None else (home, home.client, ino)
+        volume = junction.volume
+        if volume is None or volume.junction is not junction or volume.client is None or volume.client.has_ended:
+            return None
+        return volume, volume.client, volume.root
+
+    async def reach(self, ino: int) -> tuple[Volume, VolumeClient, int]:
+        """The same, for an inode whose volume may be unknown or closed. Raises FsError."""
+        while (found := self.find(ino)) is None:
+            junction = self.junctions.get(ino)
+            try:
+                if junction is None:
+                    await self.client_of(self.homes.of(ino))
+                elif junction.volume is None or junction.volume.junction is not junction:
+                    await self._bind(junction)
+                else:
+                    await self.client_of(junction.volume)
+            except FsError as error:
+                if junction is not None and junction.complaint != (why := str(error)):
+                    junction.complaint = why
+                    _log.warning("a junction cannot be crossed", volume=junction.above.name, ino=ino, why=why)
+                raise
+        return found
+
+    async def target_of(self, junction: Junction) -> str:
+        """The name of the volume that is attached there now. Empty: none."""
+        client = await self.client_of(junction.above)
+        try:
+            return (await result_of(client.files.attributes.getxattr(junction.attr.ino, TARGET, Caller(0, 0, 0)))).decode()
+        except FsError as error:
+            if error.errno not in (errno.ENODATA, errno.ENOENT):
+                raise
+            return ""
+
+    async def _bind(self, junction: Junction) -> None:
+        """Show the junction's volume there, or forget a junction that has been detached."""
+        if not (name := await self.target_of(junction)):
+            if self.junctions.get(junction.attr.ino) is junction:
+                del self.junctions[junction.attr.ino]
+            return
+        volume = self.named(name)
+        other = volume.junction
+        is_taken = other not in (None, junction) and await self._is_shown(volume)
+        if is_taken or volume is self.top or volume in junction.above.way_up():
+            raise FsError(errno.ELOOP, f"this client shows volume {name!r} at another place already")
+        if volume.junction is other:  # otherwise another call was faster
+            volume.junction, volume.root_attr, junction.volume = junction, None, volume
+
+    async def _is_shown(self, volume: Volume) -> bool:
+        """Whether all junctions on the way to a volume still exist."""
+        for one in list(volume.way_up()):
+            at = one.junction
+            if at is not None and (self.junctions.get(at.attr.ino) is not at or await self.target_of(at) != one.name):
+                return False
+        return True
+
+    # sessions
+
+    async def client_of(self, volume: Volume) -> VolumeClient:
+        """Opens the volume if necessary. Raises FsError."""
+        if volume in self.open and self.open[volume].has_ended:  # it was destroyed, and may have been created anew
+            self._close(volume)
+        volume.calls += 1
+        try:
+            while volume.client is None:
+                volume.opening = volume.opening or asyncio.create_task(self._open(volume))
+                if (error := await asyncio.shield(volume.opening)) is not None:
+                    raise FsError(error.errno, error.detail)
+            return volume.client
+        finally:
+            volume.calls -= 1
+            volume.used_s = time.monotonic()
+
+    async def _open(self, volume: Volume) -> FsError | None:
+        if volume.closing is not None:
+            await asyncio.wait([volume.closing])
+        try:
+            client = await self._start(volume.name)
+        except (ClientError, FsError) as error:
+            asyncio.get_running_loop().call_later(RETRY_S, setattr, volume, "opening", None)
+            return error if isinstance(error, FsError) else FsError(_ERRNO.get(error.exit_code, errno.EIO), str(error))
+        client.files.cache.handles.begin_at(next(self._openings) * _HANDLES, above=0)
+        volume.client = self.open[volume] = client
+        volume.root, volume.opening, volume.used_s = client.files.root, None, time.monotonic()
+        if self.kernel is not None:
+            client.operations.attach_kernel(VolumeKernel(self, self.kernel, volume))
+        for idle in self._idle()[: max(len(self.open) - OPEN_MAX, 0)]:
+            self._close(idle)
+        self._watching = self._watching or asyncio.create_task(self._close_idle())
+        return None
+
+    def _idle(self) -> list[Volume]:
+        """Those that can be closed, least recently used first. One that is cut off may still have changes to send."""
+        found = [
+            volume
+            for volume, one in self.open.items()
+            if not (volume.calls or one.files.cache.files or one.files.cache.handles.dirs)
+            and (one.meta.connected or one.meta.sender.error is not None)
+        ]
+        return sorted(found, key=lambda volume: volume.used_s)
+
+    async def _close_idle(self) -> None:
+        while True:
+            await asyncio.sleep(IDLE_S / 10)
+            for volume in self._idle():
+                if time.monotonic() > volume.used_s + IDLE_S:
+                    self._close(volume)
+
+    def _close(self, volume: Volume) -> None:
+        volume.client, volume.closing = None, asyncio.create_task(self._end(volume, self.open.pop(volume)))
+
+    async def _end(self, volume: Volume, client: VolumeClient) -> None:
+        assert client.close is not None
+        client.files.cache.forget_all()  # without a session, nothing would invalidate what the kernel has cached
+        try:
+            await client.close()
+        finally:
+            self.has_lost |= client.files.has_lost
+            self.allow_caching(volume, allowed=True)
+            volume.closing = None
+
+    def allow_caching(self, volume: Volume, *, allowed: bool) -> None:
+        """The kernel has one setting for all volumes."""
+        if self.kernel is not None and volume.may_cache != allowed:
+            volume.may_cache = allowed
+            self.kernel.allow_caching(all(one.may_cache for one in self._by_name.values()))
+
+    async def close(self) -> None:
+        """Store the data of the attached volumes, and end their sessions."""
+        await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
+        for volume in list(self.open):
+            self._close(volume)
+        await self.closed()
+
+    async def closed(self) -> None:
+        """Wait for the volumes that are being closed."""
+        if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
+            await asyncio.wait(closing)
+
+
+class VolumeKernel:
+    """The KernelCache of one volume."""
+
+    def __init__(self, volumes: AttachedVolumes, kernel: KernelCache, volume: Volume) -> None:
+        self._volumes, self._kernel, self._volume = volumes, kernel, volume
+
+    def invalidate_inode(self, ino: int, *, data: bool) -> None:
+        self._kernel.invalidate_inode(self._volume.shown(ino), data=data)
+
+    def watch(self, ino: int) -> Callable[[], bool]:
+        return self._kernel.watch(self._volume.shown(ino))
+
+    def invalidate_entry(self, parent: int, name: bytes) -> None:
+        self._kernel.invalidate_entry(self._volume.shown(parent), name)
+
+    def look_up_again(self) -> bool:
+        return self._kernel.look_up_again()
+
+    def allow_caching(self, allowed: bool) -> None:
+        self._volumes.allow_caching(self._volume, allowed=allowed)
+
+    def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
+        return self._kernel.cleared([*map(self._volume.shown, inodes)])
+
+    def settled(self) -> Awaitable[None] | None:
+        return self._kernel.settled()

@@ -1,0 +1,75 @@
+"""Attaches and detaches volumes, and finds the junctions below a directory (core/inode/junctions.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncGenerator
+from itertools import islice
+from typing import Final
+
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.errors import FsError
+from keelfs.core.inode import junctions
+from keelfs.core.model import Volume
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2
+
+_PAGE: Final = 200
+_LEVELS_STEP: Final = 1000
+
+
+async def change(
+    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str
+) -> admin_pb2.Junction:
+    """Raises FsError."""
+    if len(request.path) > wire.PATH_BYTES_MAX or len(request.target) > wire.PATH_BYTES_MAX:
+        raise FsError(errno.ENAMETOOLONG, "the path or the volume's name is too long")
+    above, _, name = request.path.strip(b"/").rpartition(b"/")
+    if not name:
+        raise FsError(errno.EINVAL, "the root of a volume is no junction; name a directory in it")
+    parent = reads.at_path(txn, volume.root, above)
+    result = await writes.call(ops.SetJunction(parent.ino, name, request.target), by=by)
+    require_success(result)
+    return admin_pb2.Junction(path=b"/" + request.path.strip(b"/"), target=request.target)
+
+
+async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str, int], None]:
+    """The target and the inode of each junction at or below a directory, in the order of the targets."""
+    is_inside, after, levels = {top: True}, "", 0
+    while page := list(islice(junctions.of_volume(txn, volume, after), _PAGE)):
+        for after, ino in page:
+            if txn.get(keys.junction(volume, after)) is None:
+                continue  # detached meanwhile
+            way = [ino]
+            for number, _ in quotas.above(txn, ino):
+                way.append(number)
+                if number in is_inside:
+                    break
+            found = is_inside.get(way[-1], False)
+            is_inside.update(dict.fromkeys(way, found))
+            if found:
+                yield after, ino
+            if (levels := levels + len(way)) >= _LEVELS_STEP:
+                levels = 0
+                await asyncio.sleep(0)
+
+
+async def described(txn: ReadTxn, volume: int, top: int, scope: Scope | None) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
+    """The same with paths. A tenant gets only those that its users could find."""
+    found = [one async for one in below(txn, volume, top)]
+    paths = await DirectoryPaths(txn).of(ino for _, ino in found)
+    for at in range(0, len(found), _PAGE):
+        page = admin_pb2.JunctionPage()
+        for target, ino in found[at : at + _PAGE]:
+            if scope is None or not scope.limits_users or scope.lists(paths[ino]):
+                page.junctions.add(path=paths[ino], target=target)
+        yield page
+        await asyncio.sleep(0)

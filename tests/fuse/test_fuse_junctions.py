@@ -1,0 +1,298 @@
+"""Junctions on real mounts, in the Python API and in commands. The attached volumes are in a second Raft group."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import json
+import os
+import signal
+import stat
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import fsspec
+import pytest
+
+import keelfs
+from keelfs.client.junctions import volumes
+from tests.cluster import Cluster
+from tests.waiting import wait_for
+
+_numbers = itertools.count()
+
+
+@dataclass
+class Site:
+    """A directory of the first volume, at `here` on a mount and at `url`."""
+
+    cluster: Cluster
+    here: Path
+
+    @property
+    def url(self) -> str:
+        return f"{self.cluster.url}/{self.here.name}"
+
+    def volume(self, *options: object, name: str = "") -> str:
+        name = name or f"v{next(_numbers)}"
+        store = f"{self.cluster.store}{next(_numbers)}"
+        self.cluster.keelfs("format", self.cluster.url_of(name), "--store", store, "--group", 2, *options)
+        return name
+
+    def attach(self, path: str, *options: object) -> str:
+        name = self.volume(*options)
+        self.cluster.keelfs("volume", "attach", name, self.here / path)
+        return name
+
+    def json(self, *words: object) -> Any:
+        return json.loads(self.cluster.keelfs(*words, "--json").stdout)
+
+    def refusal(self, *words: object) -> str:
+        done = self.cluster.keelfs(*words, check=False)
+        assert done.returncode
+        return done.stderr
+
+    def sessions(self, volume: str) -> int:
+        with self.cluster.admin() as client:
+            return sum(one.volume == volume for one in client.of_group(2).status().sessions)
+
+    def sh(self, script: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(["bash", "-ec", script], cwd=self.here, capture_output=True, text=True, check=False, timeout=120)
+        assert not check or not done.returncode, done.stdout + done.stderr
+        return done
+
+
+@pytest.fixture(scope="module")
+def two_groups(module_home: Path) -> Iterator[Cluster]:
+    with Cluster(module_home, groups=2) as cluster:
+        cluster.start("--group", 1)
+        cluster.mount("mnt")
+        yield cluster
+
+
+@pytest.fixture
+def site(two_groups: Cluster) -> Site:
+    here = two_groups.mountpoint / f"t{next(_numbers)}"
+    here.mkdir()
+    return Site(two_groups, here)
+
+
+def errno_of(call: Callable[..., object], *arguments: object) -> int | None:
+    try:
+        call(*arguments)
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_path: Path) -> None:
+    (site.here / "tree").mkdir()
+    site.attach("tree/a")
+    site.attach("tree/a/b")
+    site.sh(f"""
+        cd {tmp_path}; mkdir -p src/a/b/c src/d; for d in . a a/b a/b/c d; do echo $d > src/$d/f; done
+        head -c 5M /dev/urandom > src/a/big; ln src/a/f src/a/hard; ln -s ../../f src/a/b/soft; chmod 750 src/a/b
+        cd {site.here}; tar -C {tmp_path}/src -c . | tar -C tree -x; diff -r {tmp_path}/src tree
+        test -z "$(rsync -aHcin --delete {tmp_path}/src/ tree/ | grep -v '^\\.')"
+        rsync -aH tree/ copy/; diff -r copy tree; tar -C tree -c . | tar -C copy -d
+        test "$(cd tree; find . -printf '%p %y %m\\n' | sort)" = "$(cd {tmp_path}/src; find . -printf '%p %y %m\\n' | sort)"
+        test "$(du -sb tree | cut -f1)" = "$(du -sb copy | cut -f1)"
+        test "$(cd tree/a/b/c; cd -P ../../..; /bin/pwd)" = {site.here}/tree
+        cd tree; git init -q; git add .; git -c user.name=a -c user.email=a@b commit -qm first
+        rm a/f a/b/c/f; git checkout -q .; test -z "$(git status --porcelain)"; git fsck
+        mv d a/b/; mv a/big .; cmp big {tmp_path}/src/a/big; cp big a/b/; cmp big a/b/big; test -f a/b/d/f; test ! -e d
+    """)
+    removal = site.sh("rm -rf tree", check=False)
+    assert "'tree/a/b': Device or resource busy" in removal.stderr
+    assert site.sh("find tree").stdout.split() == ["tree", "tree/a", "tree/a/b"]
+
+
+def test_a_junction_is_like_a_mount_point(site: Site) -> None:
+    (site.here / "up").mkdir()
+    name, junction = site.attach("up/j", "--capacity", "1GiB"), site.here / "up/j"
+    assert [(one.name, one.is_dir()) for one in os.scandir(site.here / "up")] == [("j", True)]
+    assert site.sessions(name) == 0
+
+    (junction / "f").write_text("inside")
+    (site.here / "f").write_text("outside")
+    (site.here / "empty").mkdir()
+    assert site.sessions(name) == 1
+    assert errno_of(os.rename, junction / "f", site.here / "g") == errno.EXDEV
+    assert errno_of(os.link, site.here / "f", junction / "g") == errno.EXDEV
+    assert errno_of(os.rmdir, junction) == errno.EBUSY
+    assert errno_of(os.rename, junction, site.here / "k") == errno.EBUSY
+    assert errno_of(os.rename, site.here / "empty", junction) == errno.EBUSY
+    assert errno_of(os.setxattr, site.here / "empty", "system.keel.junction", name.encode()) == errno.EOPNOTSUPP
+    assert os.statvfs(junction).f_blocks * 4096 == 1 << 30 != os.statvfs(site.here).f_blocks * 4096
+    assert "is attached in this tree" in site.refusal("file", "remove", site.here / "up")
+
+    junction.chmod(0o700)
+    (site.here / "up").rename(site.here / "moved")
+    other = site.cluster.mount("other", url=f"{site.url}/moved/j")
+    assert stat.S_IMODE(other.stat().st_mode) == 0o700
+    (other / "f").write_text("changed")
+    (other / "new").touch()
+    assert (site.here / "moved/j/f").read_text() == "changed"
+    assert sorted(os.listdir(site.here / "moved/j")) == ["f", "new"]
+    assert site.json("file", "info", other / "f")["paths"] == ["/f"]
+    site.cluster.unmount("other")
+
+    with (site.here / "moved/j/f").open("a") as still_open:
+        site.cluster.keelfs("volume", "detach", site.here / "moved/j")
+        wait_for(lambda: not (site.here / "moved/j/f").exists() and not os.listdir(site.here / "moved/j"), "the detach")
+        still_open.write(" again")
+    (site.here / "moved/j").rmdir()
+    site.cluster.keelfs("volume", "attach", name, site.here / "empty")
+    wait_for(lambda: (site.here / "empty/f").exists(), "the attach")
+    assert (site.here / "empty/f").read_text() == "changed again"
+
+
+def test_the_kernel_checks_the_permissions_of_the_attached_root(site: Site) -> None:
+    name = site.attach("j")
+    with keelfs.Volume(site.cluster.url_of(name)) as volume:
+        volume.mkdir("secret")
+        volume.chmod("/", 0o700)
+    nobody = "setpriv --reuid 65534 --regid 65534 --clear-groups"
+    for _ in range(2):  # with the volume closed, and open
+        assert "Permission denied" in site.sh(f"{nobody} ls . j", check=False).stderr
+    (site.here / "j").chmod(0o755)
+    assert site.sh(f"{nobody} ls j").stdout == "secret\n"
+
+
+def test_cycles_twice_attached_and_destroyed_volumes_fail_only_their_junction(site: Site) -> None:
+    first, second = site.attach("a"), site.attach("b")
+    assert "attached elsewhere in this volume" in site.refusal("volume", "attach", first, site.here / "c")
+    assert "no volume" in site.refusal("volume", "attach", "missing", site.here / "c")
+    site.cluster.keelfs("volume", "attach", "test", site.here / "a/top")
+    site.cluster.keelfs("volume", "attach", first, f"{site.url}/b/again")
+    assert errno_of(os.listdir, site.here / "a/top") == errno_of(os.listdir, site.here / "b/again") == errno.ELOOP
+    assert [one["volume"] for one in site.json("volume", "junctions", site.here, "--cross-junctions")] == [first, second]
+    site.cluster.keelfs("volume", "detach", site.here / "a/top")
+
+    site.cluster.keelfs("volume", "destroy", site.cluster.url_of(second), "--force", "--yes")
+    wait_for(lambda: errno_of(os.listdir, site.here / "b") == errno.ENXIO, "the end of the volume", every_s=0.1)
+    assert sorted(os.listdir(site.here)) == ["a", "b"]
+    site.volume(name=second)
+    wait_for(lambda: errno_of((site.here / "b/new").touch) == 0, "the new volume", every_s=0.1)
+    assert os.listdir(site.here / "b") == ["new"]
+
+
+def test_a_volume_that_hangs_blocks_only_calls_below_its_junction(site: Site) -> None:
+    site.attach("j")
+    pid = site.cluster.group_pid("n1", 2)
+    assert pid is not None
+    os.kill(pid, signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        try:
+            below = pool.submit(errno_of, os.listdir, site.here / "j")
+            site.sh("for i in $(seq 50); do mkdir $i; done; ls -f")
+            assert not below.done()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+    wait_for(lambda: errno_of(os.listdir, site.here / "j") == 0, "the volume", every_s=0.1)
+
+
+def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: Site) -> None:
+    name, run = site.attach("j", "--trash-days", 1), site.cluster.keelfs
+    site.sh("mkdir j/d; echo 1 > j/d/f; echo 2 > j/gone; rm j/gone; echo 3 > f")
+    for top in (f"{site.here}/j", f"{site.url}/j"):
+        assert site.json("file", "summary", top)["files"] == 1
+        run("quota", "set", f"{top}/d", "--inodes", 50)
+        run("quota", "set", top, "--uid", 7, "--inodes", 50)
+        assert len(site.json("quota", "list", top)) == 2
+        assert len(site.json("trash", "list", top)) == 1
+    assert site.json("quota", "list", site.here) == []
+    assert site.json("file", "info", site.here / "j/d/f")["paths"] == ["/d/f"]
+    assert site.json("volume", "show", site.here / "j")["name"] == name
+    run("file", "clone", f"{site.url}/j/d", f"{site.url}/j/e")
+    assert "different volumes" in site.refusal("file", "clone", site.here / "f", site.here / "j/g")
+
+    stops = f"stops at 1 junction: j (volume {name})"
+    assert stops in run("file", "summary", site.here).stderr
+    assert site.json("file", "summary", site.url, "--cross-junctions")["junctions"][0]["summary"]["files"] == 2
+    history = run("watch", site.here, "--history")
+    assert stops in history.stderr
+    assert f"{name}:/d/f" not in history.stdout
+    assert f"{name}:/d/f" in run("watch", site.here, "--history", "--cross-junctions").stdout
+    assert stops in run("grant", "add", "ann", site.here).stderr
+    run("grant", "add", "ann", site.here, "--mode", "read-only", "--cross-junctions", "--replace")
+    held = site.json("grant", "show", "ann", site.cluster.address)["grants"]
+    assert sorted((one["volume"], one["mode"]) for one in held) == [("test", "read-only"), (name, "read-only")]
+
+    assert stops in run("snapshot", "create", site.here, "one").stderr
+    assert os.listdir(site.here / ".snapshots/one/j") == []
+    run("snapshot", "create", site.url, "two", "--cross-junctions")
+    assert (site.here / "j/.snapshots/two/d/f").read_text() == "1\n"
+    assert [one["name"] for one in site.json("snapshot", "list", f"{site.url}/j")] == ["two"]
+    run("snapshot", "restore", site.here, "one")
+    assert (site.here / "j/d/f").exists()
+
+
+def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(volumes, "OPEN_MAX", 1)
+    first, second = site.attach("a"), site.attach("b")
+    with keelfs.Volume(site.url) as volume:
+        assert sorted(one.name for one in volume.scandir("/")) == ["a", "b"]
+        assert site.sessions(first) == 0
+        with volume.open("a/f", "ab") as held:
+            held.write(b"one")
+            volume.mkdir("b/d")
+            held.write(b" two")
+        assert errno_of(volume.rename, "a/f", "b/f") == errno_of(volume.clone, "a/f", "g") == errno.EXDEV
+        assert volume.stat("a/../b/d").st_ino != volume.stat("a/f").st_ino
+        volume.create_snapshot("a", "s")
+        volume.set_quota("b", inodes=9)
+        assert volume.quota("b").inodes == 9
+        with volume.watch("b") as changes:
+            volume.mkdir("b/e")
+            assert next(changes).path == "/b/e"
+        volume.remove("a/f")
+        volume.restore_snapshot("a", "s")
+        assert volume.read_bytes("a/f") == b"one two"
+
+    with keelfs.Volume(site.url) as volume:
+        for _ in range(2):
+            assert volume.listdir("a") == ["f"]
+            wait_for(lambda: site.sessions(second) == 0, "the end of the idle session", every_s=0.1)
+            assert sorted(volume.listdir("b")) == ["d", "e"]
+            wait_for(lambda: site.sessions(first) == 0, "the end of the idle session", every_s=0.1)
+
+    files = fsspec.filesystem("keel", skip_instance_cache=True)
+    files.pipe_file(f"{site.url}/b/d/new", b"new")
+    assert files.cat_file(f"{site.url}/a@s/f") == b"one two"
+    assert [path.rpartition("/")[2] for path in files.find(site.url)] == ["f", "new"]
+    files.disconnect()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param(("--driver", "pyfuse3"), marks=pytest.mark.soak),
+        pytest.param(("--passthrough", "64MiB"), marks=pytest.mark.soak),
+        pytest.param(("--data-processes", 1), marks=pytest.mark.soak),
+        pytest.param(("--consistency", "strong"), marks=pytest.mark.soak),
+        ("--squash", "all"),
+    ],
+    ids=lambda options: options[0],
+)
+def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object, ...]) -> None:
+    site.attach("j")
+    (site.here / "j").chmod(0o777)
+    other, data = site.cluster.mount("other", *options, url=site.url), os.urandom(5 << 20)
+    (other / "j/f").write_bytes(data)
+    assert (other / "j/f").read_bytes() == data
+    site.cluster.unmount("other")
+    assert (site.here / "j/f").read_bytes() == data
+    assert (site.here / "j/f").stat().st_uid == (65534 if "--squash" in options else 0)
+
+
+def test_a_mount_with_takeover_refuses_to_cross(site: Site) -> None:
+    name = site.attach("j")
+    other = site.cluster.mount("other", "--takeover", url=site.url)
+    assert errno_of(os.listdir, other / "j") == errno.EOPNOTSUPP
+    assert f"crosses no junction; use {site.cluster.url_of(name)}" in site.cluster.log("other")
+    site.cluster.unmount("other")
