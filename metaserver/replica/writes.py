@@ -66,8 +66,8 @@ _SHARED_LOOK_S: Final = 0.02
 class VolumeFrozen(ReplicationError):
     """The operation had no effect, because its volume is moving to another Raft group. Send it again, here or there."""
 
-    def __init__(self) -> None:
-        super().__init__(machine.FROZEN.detail)
+    def __init__(self, why: str = machine.FROZEN.detail) -> None:
+        super().__init__(why)
 
 
 class _Waiting(NamedTuple):
