@@ -154,6 +154,20 @@ class AdminClient:
         except _UnknownCall:
             return []
 
+    def copied_groups(self) -> admin_pb2.ListGroupsReply:
+        """The groups as the first node that answers knows them, whichever group it belongs to."""
+        try:
+            reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(copied=True))
+        except _UnknownCall:
+            return admin_pb2.ListGroupsReply()
+        self._locate(reply.groups)
+        return reply
+
+    def _locate(self, groups: Iterable[admin_pb2.RaftGroup]) -> None:
+        near = parse_address(self.addresses[0])
+        for one in groups:
+            one.client[:], one.admin[:] = _told(one.client, near), _told(one.admin, near)
+
     def set_group(self, number: int = 0, *, nodes: Sequence[str] = (), draining: bool = False) -> admin_pb2.RaftGroup:
         """Replace a group's record. With the number 0, add a group."""
         request = admin_pb2.RaftGroup(number=number, nodes=nodes, draining=draining)
@@ -346,7 +360,9 @@ class AdminClient:
 
     def grants(self, name: str = "") -> admin_pb2.ListGrantsReply:
         """All grants, or the grants and sessions of one name."""
-        return self._call("ListGrants", admin_pb2.ListGrantsRequest(name=name), reads=True)  # type: ignore[no-any-return]
+        reply: admin_pb2.ListGrantsReply = self._call("ListGrants", admin_pb2.ListGrantsRequest(name=name), reads=True)
+        self._locate(reply.other_groups)
+        return reply
 
     def own_grants(self) -> list[str]:
         """The grants that the caller can use now."""
@@ -406,8 +422,10 @@ class AdminClient:
         """Change keys of a damaged state; returns how many. ESTALE: the state has changed since, and nothing was done."""
         return int(self._call("Repair", request, timeout_s=_LONG_S).changes)
 
-    def changelog_stat(self) -> changelog_pb2.StatReply:
-        return self._call_node("Changelog.Stat", changelog_pb2.StatRequest())  # type: ignore[no-any-return]
+    def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply:
+        """`volume`: of the Raft group that has it."""
+        request = changelog_pb2.StatRequest(volume=volume)
+        return next(self._referred(lambda client: [AdminClient._call_node(client, "Changelog.Stat", request)]))  # type: ignore[no-any-return]
 
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
         """Changes as they happen, from the first node that provides them, until that node stops. If a node no longer has the

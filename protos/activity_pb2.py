@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ckeelfs/protos/activity.proto\x12\x12keelfs.activity.v1\"V\n\x04Rate\x12\x11\n\toperation\x18\x01 \x01(\t\x12\r\n\x05per_s\x18\x02 \x01(\x01\x12\x0e\n\x06mean_s\x18\x03 \x01(\x01\x12\r\n\x05p50_s\x18\x04 \x01(\x01\x12\r\n\x05p99_s\x18\x05 \x01(\x01\"!\n\x0fOverviewRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\"\x92\x03\n\rOverviewReply\x12\x11\n\twindow_ms\x18\x01 \x01(\x04\x12\x10\n\x08sessions\x18\x02 \x01(\x04\x12+\n\tat_mounts\x18\x03 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12+\n\tat_leader\x18\x04 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12*\n\x08\x61t_store\x18\x05 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12\x18\n\x10read_bytes_per_s\x18\x06 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x07 \x01(\x01\x12\x1a\n\x12store_errors_per_s\x18\x08 \x01(\x01\x12*\n\x03hot\x18\t \x03(\x0b\x32\x1d.keelfs.activity.v1.Directory\x12.\n\x07growing\x18\n \x03(\x0b\x32\x1d.keelfs.activity.v1.Directory\x12\'\n\x05hints\x18\x0b \x03(\x0b\x32\x18.keelfs.activity.v1.Hint\"\xc1\x01\n\tDirectory\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0b\n\x03ino\x18\x02 \x01(\x06\x12\x0c\n\x04path\x18\x03 \x01(\x0c\x12\x15\n\rchanges_per_s\x18\x04 \x01(\x01\x12\x0e\n\x06mounts\x18\x05 \x01(\r\x12\x13\n\x0b\x62ytes_per_s\x18\x06 \x01(\x01\x12\x14\n\x0cinodes_per_s\x18\x07 \x01(\x01\x12\r\n\x05\x62ytes\x18\x08 \x01(\x04\x12\x19\n\x11persistent_volume\x18\t \x01(\t\x12\r\n\x05\x63laim\x18\n \x01(\t\"}\n\x04Hint\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x03 \x01(\t\x12\x0f\n\x07session\x18\x04 \x01(\x04\x12\x0e\n\x06volume\x18\x05 \x01(\t\x12\x0c\n\x04path\x18\x06 \x01(\x0c\x12\x19\n\x11persistent_volume\x18\x07 \x01(\t\"m\n\rMountsRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0e\n\x06search\x18\x02 \x01(\t\x12\x0c\n\x04sort\x18\x03 \x01(\t\x12\x0e\n\x06offset\x18\x04 \x01(\r\x12\r\n\x05limit\x18\x05 \x01(\r\x12\x0f\n\x07session\x18\x06 \x01(\x04\"Z\n\x0bMountsReply\x12\r\n\x05total\x18\x01 \x01(\x04\x12)\n\x06mounts\x18\x02 \x03(\x0b\x32\x19.keelfs.activity.v1.Mount\x12\x11\n\twindow_ms\x18\x03 \x01(\x04\"\xbf\x06\n\x05Mount\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x0e\n\x06\x63lient\x18\x02 \x01(\t\x12\x10\n\x08identity\x18\x03 \x01(\t\x12\x0e\n\x06volume\x18\x04 \x01(\t\x12\x11\n\tconnected\x18\x05 \x01(\x08\x12\x11\n\tsilent_ms\x18\x06 \x01(\x04\x12\x12\n\nopen_files\x18\x07 \x01(\x04\x12\x1a\n\x12\x64irectories_leased\x18\x08 \x01(\x04\x12\x0f\n\x07reports\x18\t \x01(\x08\x12\x0c\n\x04host\x18\n \x01(\t\x12\x12\n\nmountpoint\x18\x0b \x01(\t\x12\x0f\n\x07version\x18\x0c \x01(\t\x12\x11\n\tuptime_ms\x18\r \x01(\x04\x12%\n\x03\x61ll\x18\x0e \x01(\x0b\x32\x18.keelfs.activity.v1.Rate\x12&\n\x04meta\x18\x0f \x01(\x0b\x32\x18.keelfs.activity.v1.Rate\x12\'\n\x05store\x18\x10 \x01(\x0b\x32\x18.keelfs.activity.v1.Rate\x12,\n\noperations\x18\x11 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12\x18\n\x10read_bytes_per_s\x18\x12 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x13 \x01(\x01\x12\x14\n\x0c\x65rrors_per_s\x18\x14 \x01(\x01\x12\x1a\n\x12store_errors_per_s\x18\x15 \x01(\x01\x12\x1c\n\x0f\x63\x61\x63he_hit_ratio\x18\x16 \x01(\x01H\x00\x88\x01\x01\x12\x13\n\x0b\x64irty_bytes\x18\x17 \x01(\x04\x12\x17\n\x0fjournal_changes\x18\x18 \x01(\x04\x12\x18\n\x10requests_waiting\x18\x19 \x01(\x04\x12\x17\n\x0flongest_wait_ms\x18\x1a \x01(\x04\x12\x11\n\trss_bytes\x18\x1b \x01(\x04\x12\x11\n\tcpu_ratio\x18\x1c \x01(\x01\x12\'\n\x05hints\x18\x1d \x03(\x0b\x32\x18.keelfs.activity.v1.Hint\x12\x13\n\x0b\x63\x61\x63he_bytes\x18\x1e \x01(\x04\x12\x17\n\x0f\x63\x61\x63he_disks_out\x18\x1f \x01(\x04\x12\x18\n\x10\x63\x61\x63he_disks_full\x18  \x01(\x04\x12\r\n\x05\x63laim\x18! \x01(\tB\x12\n\x10_cache_hit_ratio\"\x11\n\x0fTimelineRequest\"<\n\rTimelineReply\x12+\n\x07periods\x18\x01 \x03(\x0b\x32\x1a.keelfs.activity.v1.Period\"\x9c\x01\n\x06Period\x12\r\n\x05\x61ge_s\x18\x01 \x01(\x01\x12\x18\n\x10operations_per_s\x18\x02 \x01(\x01\x12\x18\n\x10read_bytes_per_s\x18\x03 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x04 \x01(\x01\x12\x14\n\x0c\x65rrors_per_s\x18\x05 \x01(\x01\x12\x12\n\x05p99_s\x18\x06 \x01(\x01H\x00\x88\x01\x01\x42\x08\n\x06_p99_s\"\x13\n\x11NearlyFullRequest\"<\n\x0fNearlyFullReply\x12)\n\x06limits\x18\x01 \x03(\x0b\x32\x19.keelfs.activity.v1.Limit\"\x86\x01\n\x05Limit\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x19\n\x11persistent_volume\x18\x03 \x01(\t\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12\x11\n\tbytes_max\x18\x05 \x01(\x04\x12\x0e\n\x06inodes\x18\x06 \x01(\x04\x12\x12\n\ninodes_max\x18\x07 \x01(\x04\"0\n\x0eHistoryRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0e\n\x06span_s\x18\x02 \x01(\x04\"a\n\x0cHistoryReply\x12+\n\x07samples\x18\x01 \x03(\x0b\x32\x1a.keelfs.activity.v1.Sample\x12\x16\n\tfull_in_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x0c\n\n_full_in_s\"7\n\x06Sample\x12\x0e\n\x06time_s\x18\x01 \x01(\x03\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x0e\n\x06inodes\x18\x03 \x01(\x04\x32\xab\x03\n\x08\x41\x63tivity\x12R\n\x08Overview\x12#.keelfs.activity.v1.OverviewRequest\x1a!.keelfs.activity.v1.OverviewReply\x12L\n\x06Mounts\x12!.keelfs.activity.v1.MountsRequest\x1a\x1f.keelfs.activity.v1.MountsReply\x12O\n\x07History\x12\".keelfs.activity.v1.HistoryRequest\x1a .keelfs.activity.v1.HistoryReply\x12R\n\x08Timeline\x12#.keelfs.activity.v1.TimelineRequest\x1a!.keelfs.activity.v1.TimelineReply\x12X\n\nNearlyFull\x12%.keelfs.activity.v1.NearlyFullRequest\x1a#.keelfs.activity.v1.NearlyFullReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ckeelfs/protos/activity.proto\x12\x12keelfs.activity.v1\"g\n\x04Rate\x12\x11\n\toperation\x18\x01 \x01(\t\x12\r\n\x05per_s\x18\x02 \x01(\x01\x12\x0e\n\x06mean_s\x18\x03 \x01(\x01\x12\r\n\x05p50_s\x18\x04 \x01(\x01\x12\r\n\x05p99_s\x18\x05 \x01(\x01\x12\x0f\n\x06\x63ounts\x18\x8c\x06 \x03(\x04\"!\n\x0fOverviewRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\"\xc6\x03\n\rOverviewReply\x12\x11\n\twindow_ms\x18\x01 \x01(\x04\x12\x10\n\x08sessions\x18\x02 \x01(\x04\x12+\n\tat_mounts\x18\x03 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12+\n\tat_leader\x18\x04 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12*\n\x08\x61t_store\x18\x05 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12\x18\n\x10read_bytes_per_s\x18\x06 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x07 \x01(\x01\x12\x1a\n\x12store_errors_per_s\x18\x08 \x01(\x01\x12*\n\x03hot\x18\t \x03(\x0b\x32\x1d.keelfs.activity.v1.Directory\x12.\n\x07growing\x18\n \x03(\x0b\x32\x1d.keelfs.activity.v1.Directory\x12\'\n\x05hints\x18\x0b \x03(\x0b\x32\x18.keelfs.activity.v1.Hint\x12\x32\n\x06groups\x18\x8c\x06 \x03(\x0b\x32!.keelfs.activity.v1.GroupActivity\"\xc4\x01\n\rGroupActivity\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\x12\x11\n\tcpu_ratio\x18\x03 \x01(\x01\x12\x16\n\x0erequests_per_s\x18\x04 \x01(\x01\x12\x10\n\x08sessions\x18\x05 \x01(\x04\x12\x0f\n\x07volumes\x18\x06 \x01(\x04\x12\x0e\n\x06inodes\x18\x07 \x01(\x04\x12\x33\n\x07\x62usiest\x18\x08 \x03(\x0b\x32\".keelfs.activity.v1.VolumeActivity\"G\n\x0eVolumeActivity\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x16\n\x0erequests_per_s\x18\x02 \x01(\x01\x12\x0f\n\x07movable\x18\x03 \x01(\x08\"\xc1\x01\n\tDirectory\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0b\n\x03ino\x18\x02 \x01(\x06\x12\x0c\n\x04path\x18\x03 \x01(\x0c\x12\x15\n\rchanges_per_s\x18\x04 \x01(\x01\x12\x0e\n\x06mounts\x18\x05 \x01(\r\x12\x13\n\x0b\x62ytes_per_s\x18\x06 \x01(\x01\x12\x14\n\x0cinodes_per_s\x18\x07 \x01(\x01\x12\r\n\x05\x62ytes\x18\x08 \x01(\x04\x12\x19\n\x11persistent_volume\x18\t \x01(\t\x12\r\n\x05\x63laim\x18\n \x01(\t\"}\n\x04Hint\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x03 \x01(\t\x12\x0f\n\x07session\x18\x04 \x01(\x04\x12\x0e\n\x06volume\x18\x05 \x01(\t\x12\x0c\n\x04path\x18\x06 \x01(\x0c\x12\x19\n\x11persistent_volume\x18\x07 \x01(\t\"m\n\rMountsRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0e\n\x06search\x18\x02 \x01(\t\x12\x0c\n\x04sort\x18\x03 \x01(\t\x12\x0e\n\x06offset\x18\x04 \x01(\r\x12\r\n\x05limit\x18\x05 \x01(\r\x12\x0f\n\x07session\x18\x06 \x01(\x04\"Z\n\x0bMountsReply\x12\r\n\x05total\x18\x01 \x01(\x04\x12)\n\x06mounts\x18\x02 \x03(\x0b\x32\x19.keelfs.activity.v1.Mount\x12\x11\n\twindow_ms\x18\x03 \x01(\x04\"\xbf\x06\n\x05Mount\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x0e\n\x06\x63lient\x18\x02 \x01(\t\x12\x10\n\x08identity\x18\x03 \x01(\t\x12\x0e\n\x06volume\x18\x04 \x01(\t\x12\x11\n\tconnected\x18\x05 \x01(\x08\x12\x11\n\tsilent_ms\x18\x06 \x01(\x04\x12\x12\n\nopen_files\x18\x07 \x01(\x04\x12\x1a\n\x12\x64irectories_leased\x18\x08 \x01(\x04\x12\x0f\n\x07reports\x18\t \x01(\x08\x12\x0c\n\x04host\x18\n \x01(\t\x12\x12\n\nmountpoint\x18\x0b \x01(\t\x12\x0f\n\x07version\x18\x0c \x01(\t\x12\x11\n\tuptime_ms\x18\r \x01(\x04\x12%\n\x03\x61ll\x18\x0e \x01(\x0b\x32\x18.keelfs.activity.v1.Rate\x12&\n\x04meta\x18\x0f \x01(\x0b\x32\x18.keelfs.activity.v1.Rate\x12\'\n\x05store\x18\x10 \x01(\x0b\x32\x18.keelfs.activity.v1.Rate\x12,\n\noperations\x18\x11 \x03(\x0b\x32\x18.keelfs.activity.v1.Rate\x12\x18\n\x10read_bytes_per_s\x18\x12 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x13 \x01(\x01\x12\x14\n\x0c\x65rrors_per_s\x18\x14 \x01(\x01\x12\x1a\n\x12store_errors_per_s\x18\x15 \x01(\x01\x12\x1c\n\x0f\x63\x61\x63he_hit_ratio\x18\x16 \x01(\x01H\x00\x88\x01\x01\x12\x13\n\x0b\x64irty_bytes\x18\x17 \x01(\x04\x12\x17\n\x0fjournal_changes\x18\x18 \x01(\x04\x12\x18\n\x10requests_waiting\x18\x19 \x01(\x04\x12\x17\n\x0flongest_wait_ms\x18\x1a \x01(\x04\x12\x11\n\trss_bytes\x18\x1b \x01(\x04\x12\x11\n\tcpu_ratio\x18\x1c \x01(\x01\x12\'\n\x05hints\x18\x1d \x03(\x0b\x32\x18.keelfs.activity.v1.Hint\x12\x13\n\x0b\x63\x61\x63he_bytes\x18\x1e \x01(\x04\x12\x17\n\x0f\x63\x61\x63he_disks_out\x18\x1f \x01(\x04\x12\x18\n\x10\x63\x61\x63he_disks_full\x18  \x01(\x04\x12\r\n\x05\x63laim\x18! \x01(\tB\x12\n\x10_cache_hit_ratio\"\x11\n\x0fTimelineRequest\"<\n\rTimelineReply\x12+\n\x07periods\x18\x01 \x03(\x0b\x32\x1a.keelfs.activity.v1.Period\"\x9c\x01\n\x06Period\x12\r\n\x05\x61ge_s\x18\x01 \x01(\x01\x12\x18\n\x10operations_per_s\x18\x02 \x01(\x01\x12\x18\n\x10read_bytes_per_s\x18\x03 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x04 \x01(\x01\x12\x14\n\x0c\x65rrors_per_s\x18\x05 \x01(\x01\x12\x12\n\x05p99_s\x18\x06 \x01(\x01H\x00\x88\x01\x01\x42\x08\n\x06_p99_s\"\x13\n\x11NearlyFullRequest\"<\n\x0fNearlyFullReply\x12)\n\x06limits\x18\x01 \x03(\x0b\x32\x19.keelfs.activity.v1.Limit\"\x86\x01\n\x05Limit\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x19\n\x11persistent_volume\x18\x03 \x01(\t\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12\x11\n\tbytes_max\x18\x05 \x01(\x04\x12\x0e\n\x06inodes\x18\x06 \x01(\x04\x12\x12\n\ninodes_max\x18\x07 \x01(\x04\"0\n\x0eHistoryRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0e\n\x06span_s\x18\x02 \x01(\x04\"a\n\x0cHistoryReply\x12+\n\x07samples\x18\x01 \x03(\x0b\x32\x1a.keelfs.activity.v1.Sample\x12\x16\n\tfull_in_s\x18\x02 \x01(\x01H\x00\x88\x01\x01\x42\x0c\n\n_full_in_s\"7\n\x06Sample\x12\x0e\n\x06time_s\x18\x01 \x01(\x03\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x0e\n\x06inodes\x18\x03 \x01(\x04\x32\xab\x03\n\x08\x41\x63tivity\x12R\n\x08Overview\x12#.keelfs.activity.v1.OverviewRequest\x1a!.keelfs.activity.v1.OverviewReply\x12L\n\x06Mounts\x12!.keelfs.activity.v1.MountsRequest\x1a\x1f.keelfs.activity.v1.MountsReply\x12O\n\x07History\x12\".keelfs.activity.v1.HistoryRequest\x1a .keelfs.activity.v1.HistoryReply\x12R\n\x08Timeline\x12#.keelfs.activity.v1.TimelineRequest\x1a!.keelfs.activity.v1.TimelineReply\x12X\n\nNearlyFull\x12%.keelfs.activity.v1.NearlyFullRequest\x1a#.keelfs.activity.v1.NearlyFullReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,39 +32,43 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'keelfs.protos.activity_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RATE']._serialized_start=52
-  _globals['_RATE']._serialized_end=138
-  _globals['_OVERVIEWREQUEST']._serialized_start=140
-  _globals['_OVERVIEWREQUEST']._serialized_end=173
-  _globals['_OVERVIEWREPLY']._serialized_start=176
-  _globals['_OVERVIEWREPLY']._serialized_end=578
-  _globals['_DIRECTORY']._serialized_start=581
-  _globals['_DIRECTORY']._serialized_end=774
-  _globals['_HINT']._serialized_start=776
-  _globals['_HINT']._serialized_end=901
-  _globals['_MOUNTSREQUEST']._serialized_start=903
-  _globals['_MOUNTSREQUEST']._serialized_end=1012
-  _globals['_MOUNTSREPLY']._serialized_start=1014
-  _globals['_MOUNTSREPLY']._serialized_end=1104
-  _globals['_MOUNT']._serialized_start=1107
-  _globals['_MOUNT']._serialized_end=1938
-  _globals['_TIMELINEREQUEST']._serialized_start=1940
-  _globals['_TIMELINEREQUEST']._serialized_end=1957
-  _globals['_TIMELINEREPLY']._serialized_start=1959
-  _globals['_TIMELINEREPLY']._serialized_end=2019
-  _globals['_PERIOD']._serialized_start=2022
-  _globals['_PERIOD']._serialized_end=2178
-  _globals['_NEARLYFULLREQUEST']._serialized_start=2180
-  _globals['_NEARLYFULLREQUEST']._serialized_end=2199
-  _globals['_NEARLYFULLREPLY']._serialized_start=2201
-  _globals['_NEARLYFULLREPLY']._serialized_end=2261
-  _globals['_LIMIT']._serialized_start=2264
-  _globals['_LIMIT']._serialized_end=2398
-  _globals['_HISTORYREQUEST']._serialized_start=2400
-  _globals['_HISTORYREQUEST']._serialized_end=2448
-  _globals['_HISTORYREPLY']._serialized_start=2450
-  _globals['_HISTORYREPLY']._serialized_end=2547
-  _globals['_SAMPLE']._serialized_start=2549
-  _globals['_SAMPLE']._serialized_end=2604
-  _globals['_ACTIVITY']._serialized_start=2607
-  _globals['_ACTIVITY']._serialized_end=3034
+  _globals['_RATE']._serialized_end=155
+  _globals['_OVERVIEWREQUEST']._serialized_start=157
+  _globals['_OVERVIEWREQUEST']._serialized_end=190
+  _globals['_OVERVIEWREPLY']._serialized_start=193
+  _globals['_OVERVIEWREPLY']._serialized_end=647
+  _globals['_GROUPACTIVITY']._serialized_start=650
+  _globals['_GROUPACTIVITY']._serialized_end=846
+  _globals['_VOLUMEACTIVITY']._serialized_start=848
+  _globals['_VOLUMEACTIVITY']._serialized_end=919
+  _globals['_DIRECTORY']._serialized_start=922
+  _globals['_DIRECTORY']._serialized_end=1115
+  _globals['_HINT']._serialized_start=1117
+  _globals['_HINT']._serialized_end=1242
+  _globals['_MOUNTSREQUEST']._serialized_start=1244
+  _globals['_MOUNTSREQUEST']._serialized_end=1353
+  _globals['_MOUNTSREPLY']._serialized_start=1355
+  _globals['_MOUNTSREPLY']._serialized_end=1445
+  _globals['_MOUNT']._serialized_start=1448
+  _globals['_MOUNT']._serialized_end=2279
+  _globals['_TIMELINEREQUEST']._serialized_start=2281
+  _globals['_TIMELINEREQUEST']._serialized_end=2298
+  _globals['_TIMELINEREPLY']._serialized_start=2300
+  _globals['_TIMELINEREPLY']._serialized_end=2360
+  _globals['_PERIOD']._serialized_start=2363
+  _globals['_PERIOD']._serialized_end=2519
+  _globals['_NEARLYFULLREQUEST']._serialized_start=2521
+  _globals['_NEARLYFULLREQUEST']._serialized_end=2540
+  _globals['_NEARLYFULLREPLY']._serialized_start=2542
+  _globals['_NEARLYFULLREPLY']._serialized_end=2602
+  _globals['_LIMIT']._serialized_start=2605
+  _globals['_LIMIT']._serialized_end=2739
+  _globals['_HISTORYREQUEST']._serialized_start=2741
+  _globals['_HISTORYREQUEST']._serialized_end=2789
+  _globals['_HISTORYREPLY']._serialized_start=2791
+  _globals['_HISTORYREPLY']._serialized_end=2888
+  _globals['_SAMPLE']._serialized_start=2890
+  _globals['_SAMPLE']._serialized_end=2945
+  _globals['_ACTIVITY']._serialized_start=2948
+  _globals['_ACTIVITY']._serialized_end=3375
 # @@protoc_insertion_point(module_scope)

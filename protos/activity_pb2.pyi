@@ -30,12 +30,17 @@ class Rate(_message.Message):
     MEAN_S_FIELD_NUMBER: _builtins.int
     P50_S_FIELD_NUMBER: _builtins.int
     P99_S_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
     operation: _builtins.str
     """"" = all together, except `lock`. In an overview this row comes first"""
     per_s: _builtins.float
     mean_s: _builtins.float
     p50_s: _builtins.float
     p99_s: _builtins.float
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the histogram (protos/latency.py), so that the rates of several Raft groups can be added"""
+
     def __init__(
         self,
         *,
@@ -44,10 +49,11 @@ class Rate(_message.Message):
         mean_s: _builtins.float = ...,
         p50_s: _builtins.float = ...,
         p99_s: _builtins.float = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mean_s", b"mean_s", "operation", b"operation", "p50_s", b"p50_s", "p99_s", b"p99_s", "per_s", b"per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "mean_s", b"mean_s", "operation", b"operation", "p50_s", b"p50_s", "p99_s", b"p99_s", "per_s", b"per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -87,6 +93,7 @@ class OverviewReply(_message.Message):
     HOT_FIELD_NUMBER: _builtins.int
     GROWING_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
     window_ms: _builtins.int
     sessions: _builtins.int
     read_bytes_per_s: _builtins.float
@@ -112,6 +119,10 @@ class OverviewReply(_message.Message):
     def hints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hint]:
         """most important first; at most 20"""
 
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupActivity]:
+        """the leader's own Raft group; none in a cluster with one"""
+
     def __init__(
         self,
         *,
@@ -126,14 +137,84 @@ class OverviewReply(_message.Message):
         hot: _abc.Iterable[Global___Directory] | None = ...,
         growing: _abc.Iterable[Global___Directory] | None = ...,
         hints: _abc.Iterable[Global___Hint] | None = ...,
+        groups: _abc.Iterable[Global___GroupActivity] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "at_mounts", b"at_mounts", "at_store", b"at_store", "growing", b"growing", "hints", b"hints", "hot", b"hot", "read_bytes_per_s", b"read_bytes_per_s", "sessions", b"sessions", "store_errors_per_s", b"store_errors_per_s", "window_ms", b"window_ms", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "at_mounts", b"at_mounts", "at_store", b"at_store", "groups", b"groups", "growing", b"growing", "hints", b"hints", "hot", b"hot", "read_bytes_per_s", b"read_bytes_per_s", "sessions", b"sessions", "store_errors_per_s", b"store_errors_per_s", "window_ms", b"window_ms", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OverviewReply: _TypeAlias = OverviewReply  # noqa: Y015
+
+@_typing.final
+class GroupActivity(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    CPU_RATIO_FIELD_NUMBER: _builtins.int
+    REQUESTS_PER_S_FIELD_NUMBER: _builtins.int
+    SESSIONS_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    INODES_FIELD_NUMBER: _builtins.int
+    BUSIEST_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    draining: _builtins.bool
+    cpu_ratio: _builtins.float
+    """of one core, at its leader"""
+    requests_per_s: _builtins.float
+    sessions: _builtins.int
+    volumes: _builtins.int
+    inodes: _builtins.int
+    @_builtins.property
+    def busiest(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeActivity]:
+        """most requests first; at most 20"""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        draining: _builtins.bool = ...,
+        cpu_ratio: _builtins.float = ...,
+        requests_per_s: _builtins.float = ...,
+        sessions: _builtins.int = ...,
+        volumes: _builtins.int = ...,
+        inodes: _builtins.int = ...,
+        busiest: _abc.Iterable[Global___VolumeActivity] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busiest", b"busiest", "cpu_ratio", b"cpu_ratio", "draining", b"draining", "inodes", b"inodes", "number", b"number", "requests_per_s", b"requests_per_s", "sessions", b"sessions", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupActivity: _TypeAlias = GroupActivity  # noqa: Y015
+
+@_typing.final
+class VolumeActivity(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUESTS_PER_S_FIELD_NUMBER: _builtins.int
+    MOVABLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    requests_per_s: _builtins.float
+    movable: _builtins.bool
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        requests_per_s: _builtins.float = ...,
+        movable: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["movable", b"movable", "name", b"name", "requests_per_s", b"requests_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeActivity: _TypeAlias = VolumeActivity  # noqa: Y015
 
 @_typing.final
 class Directory(_message.Message):

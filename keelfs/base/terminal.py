@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import zip_longest
 from typing import Final
 
+from rich.cells import cell_len
 from rich.console import Console
 from rich.progress import (
     BarColumn,
@@ -16,7 +18,7 @@ from rich.progress import (
     TimeRemainingColumn,
     TransferSpeedColumn,
 )
-from rich.segment import Segments
+from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
@@ -24,6 +26,7 @@ from keelfs.base.printable import plain
 
 #: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
 TABLE_COLUMNS: Final = 10_000
+_ROWS_MAX: Final = 500  # rich takes a millisecond to lay a row out
 
 out = Console(highlight=False, soft_wrap=True, emoji=False)
 err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
@@ -35,15 +38,32 @@ def table_width() -> int:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    cells = [[plain(str(cell)) for cell in row] for row in rows]
+    if len(cells) > _ROWS_MAX:
+        _print_long_table(title, columns, cells)
+        return
     table = Table(
         title=Text(plain(title)) if title else None, title_justify="left", box=None, header_style="bold", pad_edge=False
     )
     for column in columns:
         table.add_column(column, overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(plain(str(cell))) for cell in row))
+    for row in cells:
+        table.add_row(*map(Text, row))
     options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
     out.print(Segments(out.render(table, options)))
+
+
+def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """The same columns, but no cell is wrapped."""
+    widths = [max(map(cell_len, column)) for column in zip_longest(columns, *rows, fillvalue="")]
+
+    def line(row: Sequence[str]) -> str:
+        return "  ".join([cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=False)]).rstrip()
+
+    if title:
+        out.print(Text(plain(title)))
+    out.print(Text(line(columns), "bold"))
+    out.print(Segments([Segment("".join([f"{line(row)}\n" for row in rows]))]))
 
 
 def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:

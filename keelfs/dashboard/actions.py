@@ -33,8 +33,12 @@ def _back_up(client: AdminClient, query: Fields, _: Fields) -> str:
 
 
 def _transfer(client: AdminClient, query: Fields, _: Fields) -> str:
-    client.transfer(query.text("node"))
+    (client.of_group(group) if (group := query.number("group")) else client).transfer(query.text("node"))
     return f"{query.text('node')} leads now."
+
+
+def _of_group(query: Fields) -> str:
+    return f" of Raft group {group}" if (group := query.number("group")) else ""
 
 
 def _set_quota(client: AdminClient, query: Fields, form: Fields) -> str:
@@ -134,7 +138,7 @@ ACTIONS: Final = {
     ),
     "transfer": Action(
         "Make leader",
-        lambda query: f"Make {query.text('node')} the leader?",
+        lambda query: f"Make {query.text('node')} the leader{_of_group(query)}?",
         "Mounts wait for a moment while they reconnect. The figures on activity start anew.",
         _transfer,
         lambda _: "/nodes",

@@ -6,11 +6,12 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from keelfs.admin.node.cluster_view import ClusterView, Level, judge, of_mirror
+from keelfs.admin.node.cluster_view import ClusterView, Level, judge, of_mirror, summary
+from keelfs.admin.node.group_activity import MOVE
 from keelfs.protos import changelog_pb2
 
 #: The causes of hints that only give advice: nothing fails, and nothing will.
-HARMLESS: Final = frozenset({"contended-directory", "recall-slow", "mount-cpu-bound", "other-version", "statistics-off"})
+HARMLESS: Final = frozenset({"contended-directory", "recall-slow", "mount-cpu-bound", "other-version", "statistics-off", MOVE})
 
 
 class Health(NamedTuple):
@@ -28,7 +29,10 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
         return Health(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
     first, advice, further = problems[0].text, sentence(problems[0].advice), tuple(map(str, problems[1:]))
     if verdict.level is Level.DOWN:
-        return Health(Level.DOWN.value, f"The cluster is down, because {first}.", advice, further)
+        said = f"Only {summary(view)}. {first}." if view.others else f"The cluster is down, because {first}."
+        return Health(Level.DOWN.value, said, advice, further)
+    if view.others:
+        return Health(Level.DEGRADED.value, f"The cluster works, but has a problem. {sentence(first)}", advice, further)
     at_risk = not verdict.may_lose and view.together < len(view.voters)
     risk = ", and one more failure would stop it" if at_risk else ""
     return Health(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
@@ -63,6 +67,8 @@ def sentence(text: str) -> str:
 
 
 def _standing(view: ClusterView, may_lose: int) -> str:
+    if view.others:
+        return f"all {len(view.groups)} Raft groups work, and {may_lose} of their nodes may fail"
     if len(view.voters) == 1:
         return "its only node works"
     return f"all {len(view.voters)} nodes work, {view.leader} leads, and {may_lose} may fail"

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
+from keelfs.admin.node.all_groups import Gathered
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -45,7 +46,7 @@ _THREADS: Final = 8
 class Question(Generic[T_co]):
     """`ask` gets a Line and the arguments. It runs in a thread, and raises ClientError."""
 
-    ask: Callable[..., T_co]
+    ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
     perishes: bool = False  # an old answer would mislead
 
@@ -54,6 +55,7 @@ class Answer(NamedTuple, Generic[T]):
     value: T
     at_s: float
     stale: str = ""  # why there is no newer one
+    missing: tuple[str, ...] = ()  # about the Raft groups whose part it lacks
 
 
 def is_refusal(error: ClientError) -> bool:
@@ -141,7 +143,8 @@ class Answers:
             kept.answer, kept.error = kept.answer if is_silence(error) else None, error
             kept.fresh_until_s = self._clock() + FRESH_S
         else:
-            kept.answer, kept.error = Answer(value, self._clock()), None
+            found = value if isinstance(value, Gathered) else Gathered(value, {})
+            kept.answer, kept.error = Answer(found.value, self._clock(), missing=tuple(found.notes())), None
             kept.fresh_until_s = self._clock() + fresh_s
             kept.stale_from_s = kept.fresh_until_s + STALE_S
         finally:

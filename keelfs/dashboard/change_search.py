@@ -35,7 +35,7 @@ class Found(NamedTuple):
 
 def search(client: AdminClient, wanted: Wanted, clock: Callable[[], float]) -> Found:
     """Raises ClientError."""
-    kept, ends_s = client.changelog_stat(), clock() + SEARCH_S
+    kept, ends_s = client.changelog_stat(wanted.volume), clock() + SEARCH_S
     before = wanted.before or Position(kept.last)
     start = end = min(before.index if before.item else before.index - 1, kept.last)
     oldest, width, words = max(kept.first, 1), _FIRST_WIDTH, wanted.text.lower().split()

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.admin.node import all_groups
 from keelfs.admin.node.cluster_view import DEADLINE_S
 from keelfs.admin_client import AdminClient
 from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.protos import admin_pb2
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
 _TIMEOUT_S: Final = 10.0
+_GROUPS_S: Final = 5.0
 _IDLE_MAX: Final = 4  # for each set of addresses
 
 
@@ -23,6 +27,8 @@ class Clients:
     def __init__(self, addresses: Sequence[str], tls: ClientTlsFiles | None, *, insecure: bool) -> None:
         self.addresses = tuple(addresses)
         self.tls: Final = tls
+        self.groups: Sequence[admin_pb2.RaftGroup] = ()  # as last found; none in a cluster with one Raft group
+        self._groups_until_s = 0.0
         self._insecure = insecure
         self._idle: dict[tuple[str, ...], list[AdminClient]] = {}
         self._lock = threading.Lock()
@@ -34,19 +40,31 @@ class Clients:
             for client in self._idle.pop(before, ()) if before != self.addresses else ():
                 client.close()
 
+    def find_groups(self, connect: all_groups.Connect) -> Sequence[admin_pb2.RaftGroup]:
+        """`groups`, after asking again if they are old."""
+        is_old = time.monotonic() >= self._groups_until_s
+        if is_old and (found := all_groups.find(self.addresses, connect, self.groups)) is not None:
+            self.groups, self._groups_until_s = found, time.monotonic() + _GROUPS_S
+        return self.groups
+
+    def _anywhere(self) -> tuple[str, ...]:
+        """The nodes of every Raft group know the grants, and refer a call to the group of its volume."""
+        return tuple(dict.fromkeys((*self.addresses, *(at for one in self.groups for at in one.admin))))
+
     def patient(self) -> AdminClient:
         """A new client, for an action."""
-        return AdminClient(self.addresses, tls=self.tls, insecure=self._insecure)
+        return AdminClient(self._anywhere(), tls=self.tls, insecure=self._insecure)
 
     @contextlib.contextmanager
-    def borrowed(self, node: str) -> Iterator[AdminClient]:
-        """A client of one node; "" = of the cluster."""
-        addresses = (node,) if node else self.addresses
+    def borrowed(self, nodes: Sequence[str]) -> Iterator[AdminClient]:
+        """A client of one node, or of several; none = of the cluster."""
+        is_one = isinstance(nodes, str) and bool(nodes)
+        addresses = (str(nodes),) if is_one else tuple(nodes) or self._anywhere()
         with self._lock:
             idle = self._idle.setdefault(addresses, [])
             client = idle.pop() if idle else None
         client = client or AdminClient(
-            addresses, DEADLINE_S if node else _TIMEOUT_S, tls=self.tls, insecure=self._insecure, hurried=True
+            addresses, DEADLINE_S if is_one else _TIMEOUT_S, tls=self.tls, insecure=self._insecure, hurried=True
         )
         try:
             yield client
@@ -68,7 +86,7 @@ class Line:
     address: str  # of the browser
 
     @contextlib.contextmanager
-    def client(self, node: str = "", *, patient: bool = False) -> Iterator[AdminClient]:
-        with contextlib.closing(self.clients.patient()) if patient else self.clients.borrowed(node) as client:
+    def client(self, nodes: Sequence[str] = (), *, patient: bool = False) -> Iterator[AdminClient]:
+        with contextlib.closing(self.clients.patient()) if patient else self.clients.borrowed(nodes) as client:
             client.metadata = ((ADDRESS_KEY, self.address), (LOGIN_KEY, self.token))
             yield client

@@ -6,9 +6,9 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
-from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, of_mirror
+from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, ClusterView, judge, of_mirror
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Position
@@ -22,9 +22,11 @@ from keelfs.protos import activity_pb2, admin_pb2
 
 #: The variables of a template.
 Shown = dict[str, Any]
+T = TypeVar("T")
 
 TOP: Final = 5
 SESSIONS_SHOWN: Final = 50
+VOLUMES_SHOWN: Final = 200
 QUOTAS_SHOWN: Final = 200
 DIFFERENCES_SHOWN: Final = 1000
 SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 86400}
@@ -53,15 +55,18 @@ async def overview(visit: Visit) -> Shown:
     problems = [
         *(one.summary for one in findings),
         *(one.text for one in hints if one.cause not in advice.HARMLESS),
-        *(advice.sentence(one.text) for one in (() if isinstance(view, ClientError) else view.warnings)),
+        *(advice.sentence(one.text) for one in (() if isinstance(view, ClientError) else view.every_warning)),
     ]
     sources = {"the mounts' activity": activity, "the mirror's state": mirror}
     unread = {name: str(one) for name, one in sources.items() if isinstance(one, ClientError)} | cluster.unread
     if stale := next((one.stale for one in visit.used if one.stale), ""):
         unread["the newest figures"] = stale
+    if visit.missing:
+        unread["all Raft groups"] = visit.missing[0]
     return {
         "health": advice.overall(health, problems, unread, has_hints=bool(hints)),
         "view": view,
+        "groups": [] if isinstance(view, ClientError) else _groups(view, activity),
         "activity": activity,
         "slow": slow,
         "volumes": volumes,
@@ -71,6 +76,14 @@ async def overview(visit: Visit) -> Shown:
         "hints": hints,
         "timeline": timeline,
     } | ({} if isinstance(timeline, ClientError) else _last_hour(timeline.periods))
+
+
+def _groups(
+    view: ClusterView, activity: activity_pb2.OverviewReply | ClientError
+) -> list[tuple[ClusterView, str, activity_pb2.GroupActivity | None]]:
+    """Each Raft group with its health and its load. Empty in a cluster with one."""
+    loads = {} if isinstance(activity, ClientError) else {one.number: one for one in activity.groups}
+    return [(one, judge(one).level.value, loads.get(one.group)) for one in view.others and view.groups]
 
 
 def _last_hour(periods: Sequence[activity_pb2.Period]) -> Shown:
@@ -95,8 +108,13 @@ async def nodes(visit: Visit) -> Shown:
 
 
 async def volumes(visit: Visit) -> Shown:
-    found = sorted(await visit.ask(questions.VOLUMES), key=lambda one: one.name)
-    return {"volumes": [(one, _settings(one)) for one in found]}
+    every = await visit.ask(questions.VOLUMES)
+    listed = _listed(visit, sorted(every, key=lambda one: one.name), lambda one: one.name)
+    return {
+        "listed": listed,
+        "volumes": [(one, _settings(one)) for one in listed.rows],
+        "grouped": any(one.group for one in every),
+    }
 
 
 async def volume(visit: Visit) -> Shown:
@@ -147,8 +165,9 @@ async def sessions(visit: Visit) -> Shown:
     sort = query.text("sort") if query.text("sort") in SORTS else SORTS[0]
     page = min(max(query.number("page"), 1), _PAGE_MAX)
     offset = (page - 1) * SESSIONS_SHOWN
+    question = questions.VOLUME_MOUNTS if query.text("volume") else questions.MOUNTS
     names, found = await asyncio.gather(
-        visit.volumes(), visit.ask(questions.MOUNTS, query.text("volume"), query.text("search"), sort, offset, SESSIONS_SHOWN)
+        visit.volumes(), visit.ask(question, query.text("volume"), query.text("search"), sort, offset, SESSIONS_SHOWN)
     )
     return {"names": names, "found": found, "sort": sort, "page": page, "offset": offset, "known": await known(visit)}
 
@@ -180,7 +199,14 @@ async def snapshots(visit: Visit) -> Shown:
 
 
 async def backups(visit: Visit) -> Shown:
-    return {"view": await visit.ask(questions.HEALTH)}
+    view = await visit.ask(questions.HEALTH)
+    found = view.every_backup
+    if len(found) > VOLUMES_SHOWN:
+        found = tuple(sorted(found, key=lambda one: (not one.error, not one.late, one.volume)))
+    return {
+        "listed": _listed(visit, found, lambda one: one.volume),
+        "silent": [one.group for one in view.groups if not one.nodes],
+    }
 
 
 async def mirrors(visit: Visit) -> Shown:
@@ -197,6 +223,22 @@ async def changelog(visit: Visit) -> Shown:
     path = visit.path(name)
     wanted = change_search.Wanted(name, path, visit.query.text("search"), Position.parse(before) if before else None)
     return shown | {"path": path, "found": await visit.ask(questions.CHANGES, wanted)}
+
+
+class Listed(NamedTuple):
+    """One page of the volumes that match the search. `is_long`: all volumes would not fit on one."""
+
+    rows: Sequence[Any]
+    page: int
+    offset: int
+    total: int
+    is_long: bool
+
+
+def _listed(visit: Visit, every: Sequence[T], name_of: Callable[[T], str]) -> Listed:
+    search, page = visit.query.text("search").lower(), min(max(visit.query.number("page"), 1), _PAGE_MAX)
+    found, offset = [one for one in every if search in name_of(one).lower()], (page - 1) * VOLUMES_SHOWN
+    return Listed(found[offset : offset + VOLUMES_SHOWN], page, offset, len(found), len(every) > VOLUMES_SHOWN)
 
 
 async def _chosen(visit: Visit) -> Shown:

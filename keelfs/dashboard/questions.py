@@ -6,16 +6,18 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Concatenate, Final, TypeVar
+from typing import Any, Concatenate, Final, TypeVar
 
 from keelfs.admin.node import cluster_view
+from keelfs.admin.node.all_groups import Gathered
+from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core.access import grant
 from keelfs.dashboard import change_search, snapshots
 from keelfs.dashboard.answers import Question, is_refusal
 from keelfs.dashboard.clients import Line
-from keelfs.protos import activity_pb2, admin_pb2
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 
 T = TypeVar("T")
 
@@ -27,6 +29,23 @@ def _of_cluster(call: Callable[Concatenate[AdminClient, ...], T], *, scans: bool
     def ask(line: Line, *arguments: object) -> T:
         with line.client() as client:
             return call(client, *arguments)
+
+    return Question(ask, scans)
+
+
+def _of_groups(
+    of_one: Callable[Concatenate[AdminClient, ...], T],
+    of_all: Callable[Concatenate[Leaders, ...], Gathered[T]],
+    *,
+    scans: bool = False,
+) -> Question[T]:
+    """`of_one` asks a cluster with one Raft group."""
+
+    def ask(line: Line, *arguments: object) -> T | Gathered[T]:
+        if groups := line.clients.find_groups(line.client):
+            return of_all(Leaders(groups, line.client), *arguments)
+        with line.client() as client:
+            return of_one(client, *arguments)
 
     return Question(ask, scans)
 
@@ -44,14 +63,13 @@ def _health(line: Line) -> cluster_view.ClusterView:
             raise
 
     try:
-        view = cluster_view.look(line.clients.addresses, connect)
+        view = cluster_view.look_at_groups(line.clients.addresses, connect, line.clients.groups)
     except ClientError:
         if refusals:  # the error of `look` has no errno, so it would count as silence
             raise refusals[0] from None
         raise
     if len(view.nodes) > 1:
-        ranked = sorted(view.nodes, key=lambda node: (not node.answers, node.name != view.leader))
-        line.clients.learn([node.admin for node in ranked])
+        line.clients.learn(view.leader_first)
     return view
 
 
@@ -59,12 +77,24 @@ def _grants(client: AdminClient) -> tuple[grant.Grant, ...]:
     return tuple(map(grant.decode, client.own_grants()))
 
 
-def _mounts(client: AdminClient, volume: str, search: str, sort: str, offset: int, limit: int) -> activity_pb2.MountsReply:
-    return client.mounts(activity_pb2.MountsRequest(volume=volume, search=search, sort=sort, offset=offset, limit=limit))
+def _mounts(asked: AdminClient | Leaders, volume: str, search: str, sort: str, offset: int, limit: int) -> Any:
+    return asked.mounts(activity_pb2.MountsRequest(volume=volume, search=search, sort=sort, offset=offset, limit=limit))
 
 
-def _mount(client: AdminClient, session: int) -> activity_pb2.MountsReply:
-    return client.mounts(activity_pb2.MountsRequest(session=session))
+def _mount(asked: AdminClient | Leaders, session: int) -> Any:
+    return asked.mounts(activity_pb2.MountsRequest(session=session))
+
+
+def _worst_mirror(leaders: Leaders) -> Gathered[changelog_pb2.MirrorStatusReply]:
+    """Each Raft group follows its source by itself."""
+    found = leaders.ask(AdminClient.mirror_status)
+    worst = max(found.value.values(), key=lambda one: (cluster_view.of_mirror(one) is not None, one.lag_ms))
+    return Gathered(worst, found.missing)
+
+
+def _mirrors(leaders: Leaders) -> Gathered[list[changelog_pb2.KnownMirror]]:
+    found = leaders.ask(AdminClient.mirrors)
+    return Gathered([one for known in found.value.values() for one in known], found.missing)
 
 
 def _quotas(client: AdminClient, volume: str) -> list[admin_pb2.Quota]:
@@ -81,15 +111,16 @@ def _changes(client: AdminClient, wanted: change_search.Wanted) -> change_search
 
 HEALTH: Final = Question(_health, perishes=True)
 GRANTS: Final = _of_cluster(_grants)
-ACTIVITY: Final = _of_cluster(AdminClient.overview, scans=True)
-VOLUMES: Final = _of_cluster(AdminClient.volumes)
+ACTIVITY: Final = _of_groups(AdminClient.overview, Leaders.overview, scans=True)
+VOLUMES: Final = _of_groups(AdminClient.volumes, Leaders.volumes)
 HISTORY: Final = _of_cluster(AdminClient.history)
-TIMELINE: Final = _of_cluster(AdminClient.timeline)
-NEARLY_FULL: Final = _of_cluster(AdminClient.nearly_full, scans=True)
-MIRROR: Final = _of_cluster(AdminClient.mirror_status)
-MIRRORS: Final = _of_cluster(AdminClient.mirrors)
-MOUNT: Final = _of_cluster(_mount)
-MOUNTS: Final = _of_cluster(_mounts, scans=True)
+TIMELINE: Final = _of_groups(AdminClient.timeline, Leaders.timeline)
+NEARLY_FULL: Final = _of_groups(AdminClient.nearly_full, Leaders.nearly_full, scans=True)
+MIRROR: Final = _of_groups(AdminClient.mirror_status, _worst_mirror)
+MIRRORS: Final = _of_groups(AdminClient.mirrors, _mirrors)
+MOUNT: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mount, _mount)
+MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mounts, _mounts, scans=True)
+VOLUME_MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_cluster(_mounts, scans=True)
 QUOTAS: Final = _of_cluster(_quotas, scans=True)
 SPACE: Final = _of_cluster(_space, scans=True)
 TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)

@@ -83,6 +83,11 @@ class Visit:
         except ClientError as error:
             return error
 
+    @property
+    def missing(self) -> list[str]:
+        """One note for each Raft group whose part of the page is missing."""
+        return list({note.partition(":")[0]: note for one in self.used for note in one.missing}.values())
+
     def has(self, roles: Collection[Role]) -> bool:
         """Whether the visitor is an administrator, or has one of these roles."""
         return any(one.role is Role.ADMIN or one.role in roles for one in self.login.grants)

@@ -6,14 +6,16 @@ Whatever grows with the number of sessions or volumes is done in short steps.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
 from keelfs import __version__
 from keelfs.base.paced import paced
-from keelfs.core import reads
+from keelfs.core import keys, quarantine, reads
 from keelfs.core.access.grant import Role
+from keelfs.core.cluster import catalog
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
@@ -27,6 +29,7 @@ from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.hints import Seen
 from keelfs.metaserver.background.limit_survey import TOLD_MAX, capacity_ratio, hard_ratio
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
@@ -69,6 +72,7 @@ def _rate(operation: str, durations: Durations, span_s: float) -> pb.Rate:
         mean_s=mean_s(count, durations.sum_s),
         p50_s=quantile_s(counts, 0.5),
         p99_s=quantile_s(counts, 0.99),
+        counts=counts,
     )
 
 
@@ -120,7 +124,28 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             *hints.about_hot(reply.hot),
         ]
         reply.hints.extend(sorted(every, key=lambda one: hints.CAUSES.index(one.cause))[:LISTED_MAX])
+        if referrals.has_groups(self._resources):
+            reply.groups.append(await self._of_group(leader_state))
         return reply
+
+    async def _of_group(self, leader_state: LeaderState) -> pb.GroupActivity:
+        load, requests, txn = leader_state.activity.load(), await leader_state.activity.requests(), self._txn
+        record = catalog.group(txn, self._resources.config.group)
+        told = pb.GroupActivity(
+            number=self._resources.config.group,
+            draining=record is None or record.draining,
+            cpu_ratio=load.cpu_s / load.span_s,
+            requests_per_s=requests.pop(ALL, 0) / load.span_s,
+            sessions=len(leader_state.sessions),
+            volumes=sum(1 for _ in txn.scan(keys.VOLUME_NAME)),
+            inodes=leader_state.catalog.load.inodes,
+        )
+        for number, count in (+requests).most_common(LISTED_MAX):
+            with contextlib.suppress(FsError, CorruptState):  # it is gone
+                volume = reads.volume(txn, number)
+                is_movable = volume.is_live and leader_state.owns_data() and quarantine.find(txn, number) is None
+                told.busiest.add(name=volume.name, requests_per_s=count / load.span_s, movable=is_movable)
+        return told
 
     async def _add_directories(
         self, reply: pb.OverviewReply, sampled: directories.Directories, volume: int, span_s: float, *, shows_names: bool

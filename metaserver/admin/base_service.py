@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 import grpc
 
 from keelfs.core import reads
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
@@ -23,7 +23,7 @@ from keelfs.core.model import Volume
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
@@ -32,6 +32,7 @@ from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protocol import wire
+from keelfs.protos import admin_pb2
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 
 _CODES: Final = {
@@ -90,6 +91,17 @@ class AdminPortService:
         if not isinstance(kept := self._leader_state().catalog, Original):
             raise referrals.for_call(self._resources, FIRST)
         return kept
+
+    def _known_groups(self) -> list[admin_pb2.RaftGroup]:
+        """The Raft groups, with the addresses that this node knows. A further group's leader has them from the first group."""
+        leader_state, found = self._leadership.leader_state, []
+        told = leader_state.catalog.calls.told if leader_state is not None else {}
+        for one in catalog.groups(self._txn):
+            near = addresses.of_group(self._resources, one.number)
+            here = admin_pb2.RaftGroup(client=near.client, admin=near.admin) if near.group == one.number else None
+            at = told.get(one.number) or here or admin_pb2.RaftGroup()
+            found.append(admin_pb2.RaftGroup(**one._asdict(), client=at.client, admin=at.admin))
+        return found
 
     def _find(self, name: str, *, frozen: bool = False) -> Volume:
         """`frozen`: also while a move has paused it."""

@@ -124,7 +124,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def _refer(self, method: str, request: object, grants: tuple[Grant, ...]) -> None:
         """Raise a referral if another Raft group has to answer. That needs no majority."""
-        if method in OF_CATALOG and self._resources.config.group != FIRST:
+        if method in OF_CATALOG and self._resources.config.group != FIRST and not getattr(request, "copied", False):
             raise referrals.for_call(self._resources, FIRST)
         volume = volume_named(method, request)
         is_told = self._leadership.opened_s is not None and referrals.may_know(grants, volume)

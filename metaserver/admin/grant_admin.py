@@ -58,6 +58,7 @@ class GrantAdmin(AdminPortService):
         return admin_pb2.ListGrantsReply(
             grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
             sessions=[one async for one in status.sessions(self._txn, leader_state, own)],
+            other_groups=[one for one in self._known_groups() if one.number != self._resources.config.group],
         )
 
     @answering

@@ -39,6 +39,8 @@ class GroupAdmin(ClusterAdmin):
 
     @answering
     async def ListGroups(self, request: admin_pb2.ListGroupsRequest, context: object) -> admin_pb2.ListGroupsReply:
+        if request.copied:
+            return admin_pb2.ListGroupsReply(groups=self._known_groups(), own=self._resources.config.group)
         leader_state = self._leader_state() if request.at_leader else self._leadership.leader_state
         kept = leader_state.catalog if leader_state is not None and isinstance(leader_state.catalog, Original) else None
         return admin_pb2.ListGroupsReply(groups=original.described(self._resources, kept))

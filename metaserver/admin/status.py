@@ -20,6 +20,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.data.store_watch import lost_text
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.lease.table import LeaseTable
@@ -140,6 +141,8 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         **_certificate(standing.own if standing is not None else None),
         refusals=resources.policy.refusals,
         stalls=resources.stalls.listed(),
+        group=resources.config.group if referrals.has_groups(resources) else 0,
+        catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
     )
     told.backups.extend(backup_state.of_volumes(store, told.time_ns // 10**9))
     told.stores_lost.extend(lost_text(one.name, owner) for one in volumes if (owner := store_lost(one.settings_json)))

@@ -21,18 +21,20 @@ class GroupCalls:
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
-        self._told: dict[int, tuple[str, ...]] = {}
+        self.told: dict[int, admin_pb2.RaftGroup] = {}  # by the first group
         self._groups: dict[int, OtherCluster] = {}
 
     def learn(self, groups: Iterable[admin_pb2.RaftGroup]) -> None:
         """Take the first group's list, which has all nodes."""
-        self._told = {one.number: tuple(one.admin) for one in groups}
+        self.told = {one.number: one for one in groups}
 
     async def call(self, group: int, method: str, request: Any, timeout_s: float) -> Any:
         """Call a method of the Admin service. `timeout_s` is for each node. A call without an answer is repeated at the next
         node, so it must be idempotent. Raises CallFailed, UnknownGroup."""
         near = addresses.of_group(self._resources, group)
-        nodes = dict.fromkeys((*(near.admin if near.group == group else ()), *self._told.get(group, ())))
+        nodes = dict.fromkeys(
+            (*(near.admin if near.group == group else ()), *self.told.get(group, admin_pb2.RaftGroup()).admin)
+        )
         if not nodes:
             raise UnknownGroup(f"the addresses of Raft group {group} are unknown, because the first group does not answer")
         if group not in self._groups:

@@ -46,6 +46,11 @@ class Catalog(abc.ABC):
     def handlers(self) -> Handlers:
         return {}
 
+    @property
+    def behind_s(self) -> float:
+        """For how long this leader has failed to copy the catalog."""
+        return 0.0
+
     @abc.abstractmethod
     async def run(self) -> None:
         """The leader's task. A mirror does not run it, because its source keeps the catalog."""

@@ -42,6 +42,11 @@ class Copy(Catalog):
         super().__init__(resources, writes)
         self._is_shown = is_shown
         self._is_renewed = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
+        self._failing_since_s: float | None = None
+
+    @property
+    def behind_s(self) -> float:
+        return 0.0 if self._failing_since_s is None else self._resources.clock() - self._failing_since_s
 
     async def run(self) -> None:
         tasks = [asyncio.create_task(self._follow()), asyncio.create_task(self._survey(self._is_renewed))]
@@ -69,16 +74,19 @@ class Copy(Catalog):
         poll, trouble = admin_pb2.ReadCatalogRequest(group=self._resources.config.group), ""
         while True:
             poll.load.CopyFrom(self.load)
+            began_s = self._resources.clock()
             try:
                 reply = await self.calls.call(FIRST, "ReadCatalog", poll, _CALL_S)
                 await self._take(reply)
             except (CallFailed, FsError, CorruptState, ReplicationError) as error:
                 if not trouble:
+                    self._failing_since_s = began_s
                     _log.warning("cannot copy the catalog, so changes of grants do not arrive; retrying", why=str(error))
                 trouble = str(error)
                 await asyncio.sleep(_AGAIN_S)
             else:
                 if trouble:
+                    self._failing_since_s = None
                     _log.info("the catalog is current again")
                 poll.leadership, poll.changes, trouble = reply.leadership, reply.changes, ""
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.base.chance import CHANCE
+from keelfs.base.paced import paced
 from keelfs.metaserver.activity.directories import Directories
 from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S, without_locks
 from keelfs.metaserver.activity.sampler import PERIOD_S, Sampler
@@ -132,6 +133,13 @@ class LeaderActivity:
         for slot in self._slots:
             if volume in slot.tallies:
                 found.add(slot.tallies[volume])
+        return found
+
+    async def requests(self) -> Counter[int]:
+        """By volume, and ALL."""
+        found = Counter[int]()
+        async for volume, tally in paced([pair for slot in self._slots for pair in slot.tallies.items()]):
+            found[volume] += sum([sum(one.counts) for one in tally.durations_of(LEADER).values()])
         return found
 
     def timeline(self) -> list[Period]:

@@ -155,7 +155,7 @@ async def test_an_old_answer_outlives_silence_but_not_a_refusal():
         except ClientError as error:
             seen.append(str(error))
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
-    assert seen[:2] == [("secret", 1060, ""), ("secret", 1060, "silent")]
+    assert seen[:2] == [("secret", 1060, "", ()), ("secret", 1060, "silent", ())]
     assert set(seen[2:]) <= {"refused", "silent"}
 
 
@@ -200,7 +200,7 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
             clock.now_s += 0.001 * len(log[index - 1])
             yield changelog_pb2.Changes(changes=log[index - 1], index=index)
 
-    client = SimpleNamespace(changelog_stat=lambda: changelog_pb2.StatReply(first=1, last=len(log)), watch=watch)
+    client = SimpleNamespace(changelog_stat=lambda _: changelog_pb2.StatReply(first=1, last=len(log)), watch=watch)
     found = [change_search.search(client, change_search.Wanted("", b"", text, None), clock)]
     while found[-1].older is not None:
         began_s = clock.now_s

@@ -10,23 +10,26 @@ of an unhealthy cluster may disagree. Rules:
 - So is a node's certificate that expires within a week. A session's is only a warning.
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
 - A request that has stalled a leader is a warning too: a tenant must not be able to hold up an upgrade.
+- Each Raft group is judged by itself, and the cluster has the health of the worst one.
 
-`look` asks the nodes; `judge` decides and is pure.
+`look` asks the nodes of one Raft group, and `look_at_groups` those of all; `judge` decides and is pure.
 """
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.admin.node import certificate_use, clocks
+from keelfs.admin.node import all_groups, certificate_use, clocks
 from keelfs.admin.node.problems import Kind, Problem
 from keelfs.base.console import age_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.protos import admin_pb2, changelog_pb2
 
 if TYPE_CHECKING:
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 
 LAG_MAX: Final = 10_000  # entries; about a second of heavy load
 MIRROR_LAG_MAX_MS: Final = 60_000
+CATALOG_LAG_MAX_MS: Final = 10_000  # longer than an election in the first group
 DEADLINE_S: Final = 3.0
 BACKUP_ADVICE: Final = (
     "give the servers credentials for the store in their environment (under systemd: /etc/keelfs/meta-NAME.env). "
@@ -44,6 +48,8 @@ BACKUP_ADVICE: Final = (
 )
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3
+#: Every Raft group on a machine meets these, each in its own words.
+_OF_MACHINE: Final = (Kind.NODE_SILENT, Kind.CLOCK_WRONG, Kind.CLOCK_JUMPED, Kind.CERTIFICATE_EXPIRING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +104,8 @@ class VolumeBackup(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
+    """Of one Raft group. It has no `nodes` if none of them answers."""
+
     cluster_id: str
     leader: str  # "": no leader answers
     term: int
@@ -108,6 +116,40 @@ class ClusterView:
     warnings: tuple[Problem, ...] = ()
     wrong_clocks: tuple[Problem, ...] = ()
     stores_lost: tuple[str, ...] = ()  # why these volumes accept no writes
+    group: int = 0  # 0 in a cluster with one
+    catalog_behind_ms: int = 0
+    others: tuple[ClusterView, ...] = ()  # in the first group's view from `look_at_groups`
+    listed: tuple[admin_pb2.RaftGroup, ...] = ()  # the same: all groups, with their addresses
+    silent_at: tuple[str, ...] = ()  # the addresses of a group without `nodes`
+
+    @property
+    def groups(self) -> tuple[ClusterView, ...]:
+        """The view of each Raft group by itself."""
+        return (replace(self, others=()), *self.others)
+
+    @property
+    def every_warning(self) -> tuple[Problem, ...]:
+        return _joined([(one.group, one.warnings) for one in self.groups]) if self.others else self.warnings
+
+    @property
+    def every_backup(self) -> tuple[VolumeBackup, ...]:
+        return tuple([backup for one in self.groups for backup in one.backups])
+
+    @property
+    def leader_first(self) -> list[str]:
+        """The admin addresses. Asking a silent node first would cost a long timeout."""
+        ranked = sorted(self.nodes, key=lambda node: (not node.answers, node.name != self.leader))
+        return [node.admin for node in ranked]
+
+    @property
+    def with_leaders(self) -> list[admin_pb2.RaftGroup]:
+        """Those of `listed` that have a leader, each with that one's admin address."""
+        led = {one.group: one.leader_first[:1] for one in self.groups if one.leader}
+        return [
+            admin_pb2.RaftGroup(number=one.number, client=one.client, admin=led[one.number])
+            for one in self.listed
+            if one.number in led
+        ]
 
     @property
     def voters(self) -> tuple[NodeView, ...]:
@@ -171,6 +213,36 @@ def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManag
     return _view(known, answers)
 
 
+def look_at_groups(
+    addresses: Sequence[str],
+    connect: Callable[[str], AbstractContextManager[AdminClient]],
+    known: Sequence[admin_pb2.RaftGroup] = (),
+) -> ClusterView:
+    """As `look`, with all Raft groups. `known`: `listed` of an earlier view. Raises ClientError if no group answers."""
+    try:
+        asked = look(addresses, connect)
+    except ClientError as error:
+        if error.exit_code == ExitCode.DENIED or not (listed := all_groups.find_others(addresses, connect, known)):
+            raise
+        asked = ClusterView("", "", 0, (), group=FIRST, silent_at=tuple(addresses))
+    else:
+        answering = [node.admin for node in asked.nodes if node.answers]
+        if not asked.group or not (listed := all_groups.find(answering, connect, known) or list(known)):
+            return asked
+
+    def of_group(one: admin_pb2.RaftGroup) -> ClusterView:
+        if one.number == asked.group and (asked.nodes or set(one.admin) <= set(addresses)):
+            return asked
+        with contextlib.suppress(ClientError):
+            if (view := look(one.admin, connect)).group == one.number:
+                return view
+        return ClusterView("", "", 0, (), group=one.number, silent_at=tuple(one.admin))
+
+    with ThreadPoolExecutor(len(listed), "groups") as pool:
+        first, *others = pool.map(of_group, listed)
+    return replace(first, others=tuple(others), listed=tuple(listed))
+
+
 def _ask(address: str, connect: Callable[[str], AbstractContextManager[AdminClient]]) -> _Answer:
     try:
         with connect(address) as node:
@@ -204,8 +276,10 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
     wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
     warnings += clocks.jumps(ours) + stall_warnings(ours)
-    lost = tuple(asked.stores_lost) if asked is not None else ()
-    return ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong, lost)
+    view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
+    if asked is None:
+        return view
+    return replace(view, stores_lost=tuple(asked.stores_lost), group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
 
 
 def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
@@ -246,6 +320,10 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
 
 def judge(view: ClusterView) -> Verdict:
     """Whether the cluster accepts writes, and its problems. If it accepts none, the first one says why."""
+    if view.others:
+        return _judge_groups(view.groups)
+    if not view.nodes:
+        return judge_silence(view.silent_at)
     problems = [*_of_quorum(view)]
     down = bool(problems)
     for node in view.voters:
@@ -255,13 +333,40 @@ def judge(view: ClusterView) -> Verdict:
         problems += [_without_vote(node.name) for node in view.nodes if not node.voter and _has_caught_up(node)]
     problems += [certificate_use.expiring(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
     problems += view.wrong_clocks
+    if view.catalog_behind_ms > CATALOG_LAG_MAX_MS:
+        text = "the leader cannot copy the catalog, so new and revoked grants do not arrive"
+        advice = "check that the first Raft group has a leader, and that the other nodes reach its admin port"
+        problems.append(Problem(Kind.CATALOG_BEHIND, "", text, advice))
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK
     return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
 
 
+def _judge_groups(groups: Sequence[ClusterView]) -> Verdict:
+    worst_first = sorted(((one.group, judge(one)) for one in groups), key=lambda pair: -list(Level).index(pair[1].level))
+    problems = _joined([(number, verdict.problems) for number, verdict in worst_first])
+    return Verdict(worst_first[0][1].level, problems, min(verdict.may_lose for _, verdict in worst_first))
+
+
+def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:
+    """Each problem once, with the groups that have it."""
+    found: dict[object, tuple[Problem, list[int]]] = {}
+    for number, problems in by_group:
+        for one in problems:
+            found.setdefault((one.kind, one.subject) if one.kind in _OF_MACHINE else one, (one, []))[1].append(number)
+    return tuple([replace(one, text=f"{all_groups.named(sorted(numbers))}: {one.text}") for one, numbers in found.values()])
+
+
+def summary(view: ClusterView) -> str:
+    """Of a cluster with several Raft groups."""
+    verdicts = [judge(one) for one in view.groups]
+    working = sum(one.level is not Level.DOWN for one in verdicts)
+    return f"{working} of {len(verdicts)} Raft groups work"
+
+
 def judge_silence(addresses: Sequence[str]) -> Verdict:
     """The verdict if no node answers at these addresses, so that there is no view."""
-    problem = Problem(Kind.NO_LEADER, "", f"no node answers at {', '.join(addresses)}", _start("the nodes"))
+    where = f"at {', '.join(addresses)}" if addresses else "that is known without the first group"
+    problem = Problem(Kind.NO_LEADER, "", f"no node answers {where}", _start("the nodes"))
     return Verdict(Level.DOWN, (problem,), 0)
 
 

@@ -24,6 +24,7 @@ class Kind(enum.StrEnum):
     CLOCK_WRONG = "clock-wrong"
     CLOCK_JUMPED = "clock-jumped"
     LEADER_STALLED = "leader-stalled"
+    CATALOG_BEHIND = "catalog-behind"
     MIRROR_BEHIND = "mirror-behind"
 
 

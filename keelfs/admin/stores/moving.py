@@ -122,7 +122,7 @@ def _copy(client: AdminClient, name: str, old: str) -> None:
 def _wait_for_mounts(client: AdminClient, name: str) -> None:
     """Wait until every mount has reconnected. They were disconnected when the store changed, and read the settings again."""
     until_s = time.monotonic() + _FOLLOW_S
-    while away := [one.client for one in client.status().sessions if one.volume == name and not one.connected]:
+    while away := [one.client for one in client.of_volume(name).status().sessions if one.volume == name and not one.connected]:
         if time.monotonic() > until_s:
             raise ClientError(
                 f"a mount has not reconnected: {away[0]}. Until it does, the volume uses both stores; repeat the command then",

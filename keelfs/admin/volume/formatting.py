@@ -66,7 +66,7 @@ def _probe(store: ObjectStore, url: str) -> None:
         raise ObjectStoreError(why, transient=False, exit_code=error.exit_code) from error
 
 
-def _exists(client: AdminClient, name: str) -> bool:
+def exists(client: AdminClient, name: str) -> bool:
     try:
         client.volume(name)
     except ClientError as error:
@@ -81,7 +81,7 @@ def create_volume(
 ) -> admin_pb2.Volume:
     """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
     process was given a key. `group`: its Raft group; 0 = the least loaded one. Raises ClientError."""
-    if _exists(client, name):  # first, so that without a server nothing is created in the store
+    if exists(client, name):  # first, so that without a server nothing is created in the store
         raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
     if (keys := site_settings().key_source()) is not None:
         settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}

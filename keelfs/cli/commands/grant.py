@@ -8,12 +8,14 @@ import math
 import os
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin_client import asked
+from keelfs.admin.node import all_groups
+from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -87,6 +89,8 @@ def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption 
     """Show the grants and sessions of a name. Every client may show its own."""
     with asked(server, admin_at) as client:
         reply = client.grants(name)
+        others = _other_sessions(client, name, reply.other_groups)
+    reply.sessions.extend(others.value)
     found = list(map(grants.decode, reply.grants_json))
     if as_json:
         sessions = [{field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields} for one in reply.sessions]
@@ -94,6 +98,17 @@ def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption 
     else:
         _show(found)
         show_sessions(reply.sessions)
+    others.require_all("sessions")
+
+
+def _other_sessions(
+    client: AdminClient, name: str, groups: Sequence[admin_pb2.RaftGroup]
+) -> all_groups.Gathered[list[admin_pb2.SessionStatus]]:
+    try:
+        found = all_groups.ask_leaders(groups, lambda at: closing(client.elsewhere(at)), lambda one: one.grants(name).sessions)
+    except ClientError as error:
+        return all_groups.Gathered([], {one.number: error for one in groups})
+    return all_groups.Gathered([one for listed in found.value.values() for one in listed], found.missing)
 
 
 def revoke(

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 from google.protobuf.message import Message
 
-from keelfs.admin.node import cluster_view
+from keelfs.admin.node import all_groups, cluster_view
 from keelfs.admin.node.certificate_use import CaUse
 from keelfs.admin.node.cluster_view import ClusterView, NodeView, Verdict, VolumeBackup
 from keelfs.admin_client import admin
-from keelfs.base.console import age_text, counted, emit_fields, emit_json, emit_table, show, size_text, time_text
+from keelfs.base.console import age_text, counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import quota
@@ -26,6 +26,8 @@ from keelfs.tls.certificate_expiry import date
 SINGLE = "single"  # the role of a single server
 _REFUSALS_SHOWN = 10
 _SESSIONS_SHOWN = 100
+_BACKUPS_SHOWN = 100
+_NODE_COLUMNS = ("node", "role", "term", "applied", "lag", "connected", "clients", "version", "note")
 _LEADING = (SINGLE, "leader")
 
 
@@ -33,13 +35,21 @@ def _fields(message: Message) -> dict[str, Any]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
-def describe(view: ClusterView, verdict: Verdict, reply: admin_pb2.StatusReply) -> dict[str, Any]:
+def describe(view: ClusterView, verdict: Verdict, reply: admin_pb2.StatusReply | None) -> dict[str, Any]:
     """The whole status as JSON (schema in docs/reference/json.md)."""
-    return describe_health(view, verdict) | {"nodes": [asdict(node) for node in view.nodes], "server": describe_server(reply)}
+    server = describe_server(reply) if reply is not None else None
+    return describe_health(view, verdict) | {"nodes": [asdict(node) for node in view.nodes], "server": server}
+
+
+def describe_groups(view: ClusterView, verdict: Verdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
+    """The same for a cluster with several Raft groups."""
+    groups = [{"group": one.group} | describe(one, cluster_view.judge(one), replies.get(one.group)) for one in view.groups]
+    return describe(view, verdict, replies.get(view.group)) | {"groups": groups}
 
 
 def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
     """The health of a cluster as JSON (schema in docs/reference/json.md)."""
+    groups = [{"group": one.group} | describe_health(one, cluster_view.judge(one)) for one in view.others and view.groups]
     return {
         "cluster_id": view.cluster_id,
         "health": verdict.level.value,
@@ -48,16 +58,16 @@ def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
         "quorum": view.quorum,
         "may_lose": verdict.may_lose,
         "problems": [asdict(one) for one in verdict.problems],
-        "warnings": [asdict(one) for one in view.warnings],
+        "warnings": [asdict(one) for one in view.every_warning],
         "cas": [one._asdict() for one in view.cas],
-        "backups": [one._asdict() for one in view.backups],
-    }
+        "backups": [one._asdict() for one in view.every_backup],
+    } | ({"groups": groups} if groups else {})
 
 
 def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
     facts = _fields(reply)
-    del facts["sessions_by_ca"]
+    del facts["sessions_by_ca"], facts["group"], facts["catalog_behind_ms"]
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
     facts["schedules_overdue"] = list(reply.schedules_overdue)
@@ -118,7 +128,7 @@ def status(
     """Show the health of a server or cluster, its nodes and its mounts."""
     addresses = server_admin_addresses(server, admin_at)
     try:
-        view = cluster_view.look(addresses, lambda at: admin(at, timeout_s=cluster_view.DEADLINE_S, target=server))
+        view = cluster_view.look_at_groups(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server))
     except ClientError as error:
         if as_json and error.exit_code == ExitCode.UNAVAILABLE:  # refused credentials say nothing about the health
             health = describe_health(ClusterView("", "", 0, ()), cluster_view.judge_silence(addresses))
@@ -131,6 +141,13 @@ def status(
         else:
             _show_health(view, verdict)
         raise typer.Exit(verdict.level.exit_code)
+    if view.others:
+        replies = _ask_groups(view, server)
+        if as_json:
+            emit_json(describe_groups(view, verdict, replies))
+        else:
+            _show_groups(view, verdict, replies)
+        return
     silent = {node.admin for node in view.nodes if not node.answers}  # asking one of these first would cost a long timeout
     leading = {node.admin for node in view.nodes if node.name == view.leader}  # only the leader knows the sessions
     with admin(sorted(addresses, key=lambda at: (at in silent, at not in leading)), target=server) as client:
@@ -140,10 +157,8 @@ def status(
         return
     _show_health(view, verdict)
     if reply.role != SINGLE:
-        columns = ("node", "role", "term", "applied", "lag", "connected", "clients", "version", "note")
-        emit_table("", columns, map(_row, view.nodes))
-    if all(node.format_newest > node.format for node in view.nodes):
-        show("all nodes support a newer format; turn it on with: keelfs cluster finalize")
+        emit_table("", _NODE_COLUMNS, map(_row, view.nodes))
+    _tell_format(view.nodes)
     _show_backups(view.backups)
     _show_cas(view.cas)
     show_server(reply)
@@ -152,15 +167,75 @@ def status(
             show(f"only the leader lists the mounts; see them with: keelfs status {node.client}")
 
 
+def _ask_groups(view: ClusterView, server: str) -> dict[int, admin_pb2.StatusReply]:
+    """At the leaders, where there are any: only they know the sessions."""
+    addresses = {one.group: one.leader_first for one in view.groups if one.nodes}
+
+    def ask(number: int) -> admin_pb2.StatusReply:
+        with admin(addresses[number], target=server) as client:
+            return client.status()
+
+    found = all_groups.ask(addresses, ask)
+    for note in found.notes():
+        say(note)
+    return found.value
+
+
+def _show_groups(view: ClusterView, verdict: Verdict, replies: Mapping[int, admin_pb2.StatusReply]) -> None:
+    _show_health(view, verdict)
+    columns = ("group", "health", "leader", "voters", "mounts", "inodes", "metadata", "memory")
+    emit_table("", columns, (_group_row(one, replies.get(one.group)) for one in view.groups))
+    if any(one.role != SINGLE for one in replies.values()):
+        emit_table("", ("group", *_NODE_COLUMNS), ((one.group, *_row(node)) for one in view.groups for node in one.nodes))
+    _tell_format([node for one in view.groups for node in one.nodes])
+    _show_backups(view.every_backup)
+    _show_cas(_cas_of(view.groups))
+    joined = admin_pb2.StatusReply()
+    for reply in replies.values():
+        joined.MergeFrom(reply)  # it appends to the lists
+    joined.refusals.update(sum((Counter(dict(one.refusals)) for one in replies.values()), Counter[str]()))
+    emit_fields((*((("cluster", view.cluster_id),) if view.cluster_id else ()), *_troubles(joined), *_late_mirrors(joined)))
+    _show_lists(joined)
+
+
+def _group_row(view: ClusterView, reply: admin_pb2.StatusReply | None) -> tuple[object, ...]:
+    health = view.group, cluster_view.judge(view).level.value, view.leader or "none"
+    if reply is None:
+        return *health, "", "", "", "", ""
+    sizes = reply.inodes, size_text(reply.store_bytes), size_text(reply.rss_bytes)
+    return *health, f"{view.together} of {len(view.voters)}", len(reply.sessions) if reply.role in _LEADING else "", *sizes
+
+
+def _cas_of(groups: Sequence[ClusterView]) -> list[CaUse]:
+    """A node trusts a CA only if all its processes do."""
+    found = []
+    for name in dict.fromkeys(use.name for one in groups for use in one.cas):
+        uses = [next((use for use in one.cas if use.name == name), CaUse(name, [], [], 0)) for one in groups]
+        lacking = {
+            node.name for one, use in zip(groups, uses, strict=True) for node in one.nodes if node.name not in use.trusted_by
+        }
+        trusting = {node for use in uses for node in use.trusted_by} - lacking
+        using = {node for use in uses for node in use.nodes}
+        found.append(CaUse(name, sorted(trusting), sorted(using), sum(use.sessions for use in uses)))
+    return found
+
+
+def _tell_format(nodes: Sequence[NodeView]) -> None:
+    if nodes and all(node.format_newest > node.format for node in nodes):
+        show("all nodes support a newer format; turn it on with: keelfs cluster finalize")
+
+
 def _show_health(view: ClusterView, verdict: Verdict) -> None:
     show(f"{verdict.level.value}: {_summary(view, verdict)}")
     for problem in verdict.problems:
         show(f"- {problem}")
-    for warning in view.warnings:
+    for warning in view.every_warning:
         show(f"- warning: {warning}")
 
 
 def _summary(view: ClusterView, verdict: Verdict) -> str:
+    if view.others:
+        return f"{cluster_view.summary(view)}, {verdict.may_lose} more voters may fail"
     count = f"{view.together} of {len(view.voters)} voters work together"
     if not view.leader:
         return f"no leader among {len(view.voters)} voters"
@@ -180,8 +255,12 @@ def _show_backups(backups: Iterable[VolumeBackup]) -> None:
         (one.volume, f"{age_text(one.age_s)} ago" if one.last_s else "none yet", one.error or ("late" if one.late else ""))
         for one in backups
     ]
+    if len(rows) > _BACKUPS_SHOWN:
+        rows.sort(key=lambda row: not row[2])
     if rows:
-        emit_table("", ("volume", "last backup", "note"), rows)
+        emit_table("", ("volume", "last backup", "note"), rows[:_BACKUPS_SHOWN])
+    if len(rows) > _BACKUPS_SHOWN:
+        show(f"and {counted(len(rows) - _BACKUPS_SHOWN, 'more volume', 'more volumes')}; --json lists all")
 
 
 def _row(node: NodeView) -> tuple[object, ...]:
@@ -210,8 +289,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             *((("name", reply.name),) if reply.role != SINGLE else ()),
             ("role", f"{reply.role} (term {reply.term})"),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
-            *(("schedules overdue", why) for why in reply.schedules_overdue),
-            *(("store adopted", why) for why in reply.stores_lost),
+            *_troubles(reply),
             *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),
             ("log index", f"{reply.index_applied} applied, {reply.index_checkpointed} checkpointed"),
@@ -222,9 +300,22 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             ("orphans", reply.orphans),
             ("slices to delete", reply.slices_doomed),
             *((("leases", _leases_text(reply)),) if reply.role in _LEADING else ()),
-            *((("mirrors late", f"{len(reply.mirrors_lapsed)}; see: keelfs mirror list"),) if reply.mirrors_lapsed else ()),
+            *_late_mirrors(reply),
         )
     )
+    _show_lists(reply)
+
+
+def _troubles(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
+    overdue = [("schedules overdue", why) for why in reply.schedules_overdue]
+    return overdue + [("store adopted", why) for why in reply.stores_lost]
+
+
+def _late_mirrors(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
+    return [("mirrors late", f"{len(reply.mirrors_lapsed)}; see: keelfs mirror list")] if reply.mirrors_lapsed else []
+
+
+def _show_lists(reply: admin_pb2.StatusReply) -> None:
     _show_damage(reply)
     _show_certificates(reply)
     if reply.soft_exceeded:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin_client import AdminClient, asked
+from keelfs.admin_client import AdminClient, admin, asked
 from keelfs.base.console import (
     command,
     confirm,
@@ -35,7 +37,7 @@ from keelfs.cli.commands.shared_options import (
 )
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
-from keelfs.config.target import volume_of
+from keelfs.config.target import server_admin_addresses, volume_of
 from keelfs.core.model import implied_inodes
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.objects.compression import Compression
@@ -153,11 +155,17 @@ def format_volume(
 
 def list_volumes(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the volumes of a cluster."""
-    with asked(server, admin_at) as client:
-        volumes = client.volumes()
+    from keelfs.admin.node import all_groups
+
+    found = all_groups.volumes(server_admin_addresses(server, admin_at), partial(admin, target=server))
     if as_json:
-        emit_json([describe(volume) for volume in volumes])
-        return
+        emit_json([describe(volume) for volume in found.value])
+    else:
+        _show_volumes(found.value)
+    found.require_all("volumes")
+
+
+def _show_volumes(volumes: Sequence[admin_pb2.Volume]) -> None:
     grouped = any(volume.group for volume in volumes)
     emit_table(
         "",

@@ -112,7 +112,7 @@ def watch(
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
         with asked(target, admin_at) as client:
-            recorded = client.changelog_stat()
+            recorded = client.changelog_stat(target_url(target).volume if _names_tree(target) else "")
         if only_range:
             _show_range(recorded, as_json)
             return

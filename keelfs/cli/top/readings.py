@@ -12,10 +12,11 @@ from google.protobuf.message import Message
 
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
+from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin_client import AdminClient, client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.protos import activity_pb2
+from keelfs.protos import activity_pb2, admin_pb2
 
 _LEADER_S: Final = 10.0
 _ELECTION_S: Final = 1.0  # a longer wait would leave an outdated view on the screen
@@ -29,6 +30,7 @@ class Reading(NamedTuple):
     overview: activity_pb2.OverviewReply
     mounts: activity_pb2.MountsReply
     error: ClientError | None = None
+    missing: tuple[str, ...] = ()  # about the Raft groups that have a leader and did not answer
 
 
 class Reader:
@@ -39,6 +41,7 @@ class Reader:
         self._target = target
         self._volume = volume
         self._clock = clock
+        self._groups: Sequence[admin_pb2.RaftGroup] = ()
         self._clients: dict[tuple[tuple[str, ...], float], AdminClient] = {}
 
     def close(self) -> None:
@@ -51,16 +54,24 @@ class Reader:
             client.election_s = _ELECTION_S
         return self._clients[addresses, timeout_s]
 
+    def _node(self, address: str) -> nullcontext[AdminClient]:
+        return nullcontext(self._client((address,), cluster_view.DEADLINE_S))
+
     def read(self, sort: str, limit: int) -> Reading:
         view = None
         try:
-            view = cluster_view.look(self._addresses, lambda at: nullcontext(self._client((at,), cluster_view.DEADLINE_S)))
+            view = cluster_view.look_at_groups(self._addresses, self._node, self._groups)
             self._addresses = list(dict.fromkeys([*self._addresses, *(node.admin for node in view.nodes)]))
-            if not view.leader:
+            self._groups = view.listed
+            if not any(one.leader for one in view.groups):
                 raise ClientError("only a leader knows the activity, and there is none now", exit_code=ExitCode.UNAVAILABLE)
-            leaders = [node.admin for node in view.nodes if node.name == view.leader and node.answers]
-            leader = self._client(tuple(leaders or self._addresses), _LEADER_S)
             request = activity_pb2.MountsRequest(volume=self._volume, sort=sort, limit=limit)
+            if view.others and not self._volume:
+                groups = Leaders(view.with_leaders, lambda at: nullcontext(self._client(tuple(at), _LEADER_S)))
+                seen, mounts = groups.overview(), groups.mounts(request)
+                return Reading(self._clock(), view, seen.value, mounts.value, None, tuple(seen.notes() or mounts.notes()))
+            leaders = [one.leader_first[0] for one in view.groups if one.leader]  # any of them refers to the volume's
+            leader = self._client(tuple(leaders), _LEADER_S)
             return Reading(self._clock(), view, leader.overview(self._volume), leader.mounts(request))
         except ClientError as error:
             return Reading(self._clock(), view, activity_pb2.OverviewReply(), activity_pb2.MountsReply(), error)
@@ -71,13 +82,18 @@ def describe(reading: Reading) -> dict[str, Any]:
     assert reading.view is not None
     verdict = cluster_view.judge(reading.view)
     health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": [*map(asdict, verdict.problems)]}
-    return health | _fields(reading.overview) | {"mounts": [_fields(one) for one in reading.mounts.mounts]}
+    seen = _fields(reading.overview)
+    if not seen["groups"]:
+        del seen["groups"]
+    return health | seen | {"mounts": [_fields(one) for one in reading.mounts.mounts]}
 
 
 def _fields(message: Message) -> dict[str, Any]:
     """Numbers stay numbers, unlike in protobuf's own JSON. An absent optional number is None."""
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
+        if field.name == "counts":  # only for adding rates up
+            continue
         value = getattr(message, field.name)
         if field.message_type is not None:
             value = [_fields(one) for one in value] if field.is_repeated else _fields(value)

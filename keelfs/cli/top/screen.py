@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rich.cells import cell_len
 from rich.text import Text
 
-from keelfs.admin.node.cluster_view import Level, judge
+from keelfs.admin.node.cluster_view import Level, judge, summary
 from keelfs.base.console import counted, duration_text, rate_text, size_text
 from keelfs.base.printable import plain
 
@@ -70,6 +70,15 @@ _OPERATIONS: Final = (
     _Column("mean", lambda it: _duration(it[1].mean_s)),
     _Column("median", lambda it: _duration(it[1].p50_s), 2),
     _Column("99%", lambda it: _duration(it[1].p99_s), 1),
+)
+_GROUPS: Final = (
+    _Column("RAFT GROUPS", lambda it: f"{it.number}{' (draining)' * it.draining}"),
+    _Column("CPU", lambda it: f"{it.cpu_ratio:.0%}"),
+    _Column("requests/s", lambda it: _number(it.requests_per_s), 1),
+    _Column("mounts", lambda it: str(it.sessions), 3),
+    _Column("volumes", lambda it: str(it.volumes), 4),
+    _Column("inodes", lambda it: _number(it.inodes) if it.inodes >= 10 else str(it.inodes), 5),
+    _Column("busiest volume", lambda it: it.busiest[0].name if it.busiest else "-", 2),
 )
 _HOT: Final = (
     _Column("HOT DIRECTORIES", _directory),
@@ -133,6 +142,7 @@ def _header(reading: Reading, volume: str) -> list[Text]:
         return [Text.assemble(f"{now}  ", ("no node answers", "bold red"))]
     level = judge(view).level
     facts = [f"leader {view.leader or 'none'}", f"{view.together} of {counted(len(view.voters), 'voter', 'voters')}"]
+    facts = [summary(view)] if view.others else facts
     if reading.error is None:
         facts += [counted(seen.sessions, "mount", "mounts") + (f" of {volume}" if volume else "")]
     first = Text.assemble(f"{now}  ", (level.value, f"bold {_COLORS[level]}"), plain(f": {', '.join(facts)}"))
@@ -144,6 +154,7 @@ def _header(reading: Reading, volume: str) -> list[Text]:
 def _notes(reading: Reading, width: int) -> list[Text]:
     """What is wrong comes first, then the advice."""
     problems = [*(judge(reading.view).problems if reading.view is not None else ()), *filter(None, [reading.error])]
+    problems += reading.missing
     hints = reading.overview.hints
     notes = [(f"! {one}", "red") for one in problems] + [(f"! {one.text}", "yellow") for one in hints]
     notes += [(f"> {advice}", "dim") for advice in dict.fromkeys(one.advice for one in hints)]
@@ -176,13 +187,15 @@ def lines_of(reading: Reading, volume: str, sort: str, width: int, height: int |
     seen, mounts = reading.overview, reading.mounts.mounts
     header, notes = _header(reading, volume), _notes(reading, max(width, 10))
     operations = len(seen.at_mounts) + len(seen.at_leader) + len(seen.at_store)
-    counts = [len(notes), operations, len(mounts), len(seen.growing), len(seen.hot)]
+    groups = sorted(seen.groups, key=lambda one: -one.cpu_ratio)
+    counts = [len(notes), operations, len(mounts), len(seen.growing), len(seen.hot), len(groups)]
     tables = sum(map(bool, counts[1:]))
     is_spaced = height is None or height >= 30
     if height is not None:
-        counts = _shares(counts, height - len(header) - 1 - tables * (1 + is_spaced), (2, 3, 3, 1, 1))
+        counts = _shares(counts, height - len(header) - 1 - tables * (1 + is_spaced), (2, 3, 3, 1, 1, 2))
     lines = [*header, *notes[: counts[0]]]
     for columns, rows in (
+        (_GROUPS, groups[: counts[5]]),
         (_OPERATIONS, _operations(seen, counts[1])),
         (_GROWING, seen.growing[: counts[3]]),
         (_HOT, seen.hot[: counts[4]]),

@@ -18,18 +18,20 @@ from keelfs.admin.doctor.probes import credentials, network, store
 from keelfs.admin.doctor.scope import Remote, Scope
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
+from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import VolumeUrl, parse_address
 from keelfs.core.access import grant
 from keelfs.core.access.grant import Role
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.tls.certificates import describe
 
 _T = TypeVar("_T")
 _VOLUMES_MAX: Final = 8
-_MOUNTS_MAX: Final = 500
+_ALL_MOUNTS: Final = activity_pb2.MountsRequest(limit=500)
 _CLOCK_READINGS: Final = 3
 _OF_OPERATORS: Final = (facts.Health, facts.NodeClock, facts.Versions, facts.Hints)
 
@@ -109,8 +111,10 @@ class ClusterProbes:
         return None
 
     def _look(self) -> ClusterView | facts.Unknown:
-        view = self._probes.start(partial(cluster_view.look, self._remote.admins, self._client), steps=4).result()
-        if not isinstance(view, facts.Unknown) and self._remote.cluster_id not in ("", view.cluster_id):
+        view = self._probes.start(partial(cluster_view.look_at_groups, self._remote.admins, self._client), steps=4).result()
+        if isinstance(view, facts.Unknown) or not view.cluster_id:  # without the first Raft group, nobody tells the ID
+            return view
+        if self._remote.cluster_id not in ("", *(one.cluster_id for one in view.groups)):
             return facts.Unknown(f"another cluster answers at {self._remote.admins[0]}; name this one's address with --admin")
         return view
 
@@ -136,18 +140,48 @@ class ClusterProbes:
                 self.replies[f"status-{node.name}"] = self._ask(node.admin, AdminClient.status)
                 self.replies[f"members-{node.name}"] = self._ask(node.admin, AdminClient.members)
                 probes.observe(facts.NodeClock, node.name, self._ask(node.admin, _clock).result, steps=3)
+        for one in view.others:
+            self._observe_group(one)
         leader = next((node.admin for node in view.nodes if node.name == view.leader and node.answers), "")
-        if not leader:
+        if not leader and not any(one.leader for one in view.others):
             probes.note(facts.Versions, "", _versions(view, None))
             probes.note(facts.Hints, "", facts.Unknown("there is no leader"))
             return
-        self._volumes = self._ask(leader, _volumes)
-        overview, mirror = self._ask(leader, AdminClient.overview), self._ask(leader, AdminClient.mirror_status)
-        mounts = self._ask(leader, _mounts)
-        self.replies |= {"volumes": self._volumes, "activity": overview, "mounts": mounts, "mirror": mirror}
+        if view.others:
+            self._volumes = self._ask_groups(view, lambda leaders: admin_pb2.ListVolumesReply(volumes=leaders.volumes().value))
+            overview = self._ask_groups(view, lambda leaders: leaders.overview().value)
+            mounts = self._ask_groups(view, lambda leaders: leaders.mounts(_ALL_MOUNTS).value)
+        else:
+            self._volumes = self._ask(leader, _volumes)
+            overview, mounts = self._ask(leader, AdminClient.overview), self._ask(leader, _mounts)
+        self.replies |= {"volumes": self._volumes, "activity": overview, "mounts": mounts}
         probes.observe(facts.Versions, "", partial(_versions, view, mounts), steps=3)
         probes.observe(facts.Hints, "", partial(_hints, overview), steps=3)
-        probes.observe(facts.Mirror, "", partial(_mirror, mirror), steps=3)
+        for one in view.groups:
+            if one.leader:
+                mirror = self._ask(one.leader_first[0], AdminClient.mirror_status)
+                self.replies["mirror" if one.group <= FIRST else f"mirror-group-{one.group}"] = mirror
+                probes.observe(facts.Mirror, f"group {one.group}" if view.others else "", partial(_mirror, mirror), steps=3)
+
+    def _observe_group(self, view: ClusterView) -> None:
+        """A further Raft group has its own ports, and shares the machines with the first."""
+        for node in view.nodes:
+            if node.answers:
+                client = parse_address(node.client).told_by(self._remote.clients[0])
+                self._observe_node(f"{node.name}, group {view.group}", str(client), node.admin, node.peer)
+                self.replies[f"status-{node.name}-group-{view.group}"] = self._ask(node.admin, AdminClient.status)
+                self.replies[f"members-{node.name}-group-{view.group}"] = self._ask(node.admin, AdminClient.members)
+
+    def _ask_groups(self, view: ClusterView, call: Callable[[Leaders], _T]) -> Probe[_T]:
+        """As `_ask`, at the groups that have a leader."""
+
+        def ask() -> _T | facts.Unknown:
+            try:
+                return call(Leaders(view.with_leaders, self._client, self._probes.limit_s))
+            except ClientError as error:
+                return facts.Unknown(str(error))
+
+        return self._probes.start(ask, 2)
 
     def _observe_volumes(self, roles: set[Role] | None) -> bool:
         """Returns whether a session could be opened."""
@@ -182,7 +216,7 @@ def _volumes(client: AdminClient) -> admin_pb2.ListVolumesReply:
 
 
 def _mounts(client: AdminClient) -> activity_pb2.MountsReply:
-    return client.mounts(activity_pb2.MountsRequest(limit=_MOUNTS_MAX))
+    return client.mounts(_ALL_MOUNTS)
 
 
 def _clock(client: AdminClient) -> facts.NodeClock:
@@ -201,7 +235,8 @@ def _clock(client: AdminClient) -> facts.NodeClock:
 def _versions(view: ClusterView, mounts: Probe[activity_pb2.MountsReply] | None) -> facts.Versions:
     reply = mounts.result() if mounts is not None else facts.Unknown("")
     of_mounts = () if isinstance(reply, facts.Unknown) else tuple(one.version for one in reply.mounts if one.version)
-    return facts.Versions(__version__, tuple((node.name, node.version) for node in view.nodes if node.answers), of_mounts)
+    of_nodes = dict.fromkeys((node.name, node.version) for one in view.groups for node in one.nodes if node.answers)
+    return facts.Versions(__version__, tuple(of_nodes), of_mounts)
 
 
 def _hints(overview: Probe[activity_pb2.OverviewReply]) -> facts.Hints | facts.Unknown:

@@ -21,20 +21,23 @@ _OFFSET_MAX_S: Final = 2.0
 
 def health(fact: facts.Health) -> Verdicts:
     view = fact.view
-    verdict = cluster_view.judge(replace(view, backups=()))  # they have a check of their own
+    others = tuple([replace(one, backups=()) for one in view.others])
+    verdict = cluster_view.judge(replace(view, backups=(), others=others))  # they have a check of their own
     for one in verdict.problems:
         silent = one.subject if one.kind is Kind.NODE_SILENT else None
         yield problem(one.text, one.advice, down=verdict.level is cluster_view.Level.DOWN, silent=silent)
-    for one in view.warnings:
+    for one in view.every_warning:
         yield warning(one.text, one.advice)
-    if not verdict.problems:
+    if not verdict.problems and view.others:
+        yield ok(f"{cluster_view.summary(view)}, {verdict.may_lose} voters may fail")
+    elif not verdict.problems:
         yield ok(
             f"{view.leader} leads, {view.together} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
         )
 
 
 def backups(fact: facts.Health) -> Verdicts:
-    every = fact.view.backups
+    every = fact.view.every_backup
     troubles = [one for one in cluster_view.judge(fact.view).problems if one.kind is Kind.BACKUP_MISSING]
     for trouble in troubles:
         yield problem(trouble.text, trouble.advice)

@@ -118,6 +118,7 @@ def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Pa
 
 def _require_role(clients: Clients) -> None:
     """Status needs the same roles as a dashboard. A cluster that is down is no reason not to start."""
+    clients.find_groups(clients.borrowed)  # so that visitors can log in while the first Raft group is down
     try:
         with contextlib.closing(clients.patient()) as client:
             client.status()
