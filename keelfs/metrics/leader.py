@@ -21,6 +21,7 @@ from keelfs.metaserver.activity.totals import OTHER
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.limit_survey import capacity_ratio
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.replica import backup_state
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Group, Metric
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from keelfs.core.model import Volume
     from keelfs.core.txn import ReadTxn
+    from keelfs.metaserver.groups.catalog import Catalog
     from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.server import Server
@@ -239,6 +241,27 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
             "For how long this leader has seen a schedule fail; 0 if none does.",
             "overdue",
             max,
+        ),
+    ),
+)
+
+
+# --- one of several Raft groups ---
+
+
+def _catalog(server: Server) -> Catalog | None:
+    state = server.leader_state
+    return state.catalog if state is not None and referrals.has_groups(server.resources) else None
+
+
+CATALOG: Final[Group[Server, Catalog]] = Group(
+    _catalog,
+    (
+        Metric(
+            "keelfs_catalog_behind_seconds",
+            "gauge",
+            "For how long this leader has failed to copy the catalog, with the grants; 0 if it is current.",
+            lambda it: it.behind_s,
         ),
     ),
 )

@@ -3,23 +3,24 @@
 # - Series of the leader move to another instance in a failover. `last_over_time` bridges the gap, and `by` drops the instance.
 #   So one bad sample lasts two minutes, and `for` must be longer.
 # - `unless ... ALERTS` hides a consequence while its cause fires. The cause comes first in the group, and has the shorter `for`.
+# - Each Raft group has its own leader and members, so keep the label `group` in whatever counts them. One group needs no label.
 groups:
   - name: keelfs
     rules:
       # Present only for a mirror. It has copies of its source's volumes, whose alerts belong to the source.
       - record: cluster:keelfs_mirror_halted:max
-        expr: max by (cluster) (last_over_time(keelfs_mirror_halted[2m]))
+        expr: max by (cluster, group) (last_over_time(keelfs_mirror_halted[2m]))
 
       # ---- Nodes
 
       - alert: KeelFSNoLeader
         expr: |
-          count by (cluster) (up{job="keelfs"})
-          unless on (cluster) keelfs_node_has_leader == 1
+          count by (cluster, group) (up{job="keelfs"})
+          unless on (cluster, group) keelfs_node_has_leader == 1
         for: 90s
         labels: {severity: critical}
         annotations:
-          summary: "Cluster {{ $labels.cluster }} has no leader, or none of its nodes answers."
+          summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} has no leader, or none of its nodes answers."
           runbook: docs/operations/runbook/no-leader.md
 
       # A leader refuses changes below 64 MiB, and below 256 MiB if its log cannot grow.
@@ -37,12 +38,12 @@ groups:
 
       - alert: KeelFSReadOnly
         expr: |
-          max by (cluster) (last_over_time(keelfs_node_read_only[2m])) == 1
+          max by (cluster, group) (last_over_time(keelfs_node_read_only[2m])) == 1
           unless on (cluster) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Cluster {{ $labels.cluster }} refuses changes, although its disks have space."
+          summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} refuses changes, although its disks have space."
           runbook: docs/operations/runbook/read-only.md
 
       # A voter is missing, and the others would lose their majority with one more. The current leader's count comes first, so
@@ -50,36 +51,36 @@ groups:
       - alert: KeelFSQuorumAtRisk
         expr: |
           (
-            min by (cluster) (keelfs_cluster_voters_reachable)
-            or min by (cluster) (last_over_time(keelfs_cluster_voters_reachable[2m]))
+            min by (cluster, group) (keelfs_cluster_voters_reachable)
+            or min by (cluster, group) (last_over_time(keelfs_cluster_voters_reachable[2m]))
           )
-            < max by (cluster) (last_over_time(keelfs_cluster_voters[2m]))
-            <= max by (cluster) (last_over_time(keelfs_cluster_voters[2m])) / 2 + 1
-          unless on (cluster) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
+            < max by (cluster, group) (last_over_time(keelfs_cluster_voters[2m]))
+            <= max by (cluster, group) (last_over_time(keelfs_cluster_voters[2m])) / 2 + 1
+          unless on (cluster, group) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
         for: 4m
         labels: {severity: critical}
         annotations:
-          summary: "Cluster {{ $labels.cluster }} has only {{ $value }} voters left, and stops if one more fails."
+          summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} has only {{ $value }} voters left, and stops if one more fails."
           runbook: docs/operations/runbook/quorum-at-risk.md
 
       # Prometheus or the leader cannot reach it.
       - alert: KeelFSNodeDown
         expr: |
-          min by (cluster, node) (
+          min by (cluster, group, node) (
             up{job="keelfs"}
             or label_replace(last_over_time(keelfs_member_reachable[2m]), "node", "$1", "member", "(.*)")
           ) == 0
-          unless on (cluster) ALERTS{alertname=~"KeelFSNoLeader|KeelFSQuorumAtRisk", alertstate="firing"}
+          unless on (cluster, group) ALERTS{alertname=~"KeelFSNoLeader|KeelFSQuorumAtRisk", alertstate="firing"}
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} cannot be reached."
+          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} cannot be reached."
           runbook: docs/operations/runbook/node-down.md
 
       # The same limit as that of `keelfs status --check`.
       - alert: KeelFSReplicaBehind
         expr: |
-          max by (cluster, node) (
+          max by (cluster, group, node) (
             label_replace(
               last_over_time(keelfs_member_lag_entries[2m]) > 10000 and last_over_time(keelfs_member_reachable[2m]) == 1,
               "node", "$1", "member", "(.*)"
@@ -89,18 +90,18 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} is {{ $value | humanize }} log entries behind."
+          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} is {{ $value | humanize }} log entries behind."
           runbook: docs/operations/runbook/replica-behind.md
 
       # A rolling restart of five nodes can cause five elections.
       - alert: KeelFSLeaderFlapping
         expr: |
-          max by (cluster) (changes(keelfs_raft_term[15m])) > 5
-          unless on (cluster) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
+          max by (cluster, group) (changes(keelfs_raft_term[15m])) > 5
+          unless on (cluster, group) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Cluster {{ $labels.cluster }} keeps changing its leader."
+          summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} keeps changing its leader."
           runbook: docs/operations/runbook/leader-flapping.md
 
       # The trend of a few hours says little about a disk that is still half empty.
@@ -126,6 +127,16 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }} lacks memory, and keeps reading its state from the disk."
           runbook: docs/operations/runbook/state-exceeds-memory.md
+
+      - alert: KeelFSCatalogBehind
+        expr: |
+          max by (cluster, group) (last_over_time(keelfs_catalog_behind_seconds[2m])) > 0
+          unless on (cluster) ALERTS{alertname="KeelFSNoLeader", alertstate="firing", group=~"1|"}
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Revoked grants do not reach cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }}, which cannot copy the catalog."
+          runbook: docs/operations/runbook/catalog-behind.md
 
       # ---- Volumes
 
@@ -172,25 +183,26 @@ groups:
 
       - alert: KeelFSBackupTooOld
         expr: |
-          max by (cluster, volume) (
+          max by (cluster, group, volume) (
             last_over_time(keelfs_backup_late[2m]) == 1 or last_over_time(keelfs_backup_failing[2m]) == 1
           )
-          unless on (cluster) ALERTS{alertname="KeelFSReadOnly", alertstate="firing"}
+          unless on (cluster, group) ALERTS{alertname="KeelFSReadOnly", alertstate="firing"}
           unless on (cluster, volume) ALERTS{alertname=~"KeelFSStoreErrors|KeelFSVolumeQuarantined", alertstate="firing"}
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The backup of volume {{ $labels.volume }} in cluster {{ $labels.cluster }} is late or fails."
+          summary: "The backup of volume {{ $labels.volume }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} is late or fails."
           runbook: docs/operations/runbook/backup-too-old.md
 
       - alert: KeelFSSnapshotsOverdue
         expr: |
-          max by (cluster, volume) (last_over_time(keelfs_snapshot_schedule_overdue_seconds[2m])) > 0
-          unless on (cluster) ALERTS{alertname=~"KeelFSReadOnly|KeelFSDiskFull", alertstate="firing"}
+          max by (cluster, group, volume) (last_over_time(keelfs_snapshot_schedule_overdue_seconds[2m])) > 0
+          unless on (cluster, group) ALERTS{alertname="KeelFSReadOnly", alertstate="firing"}
+          unless on (cluster) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "A schedule of snapshots in volume {{ $labels.volume }} of cluster {{ $labels.cluster }} fails."
+          summary: "A schedule of snapshots in volume {{ $labels.volume }} of cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} fails."
           runbook: docs/operations/runbook/snapshots-overdue.md
 
       - alert: KeelFSQuotaNearlyFull
@@ -243,28 +255,29 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "Mirror {{ $labels.cluster }} has stopped following its source."
+          summary: "Mirror {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} has stopped following its source."
           runbook: docs/operations/runbook/mirror-halted.md
 
       # A new leader counts the source's silence from zero. So the limit on the lag must stay well below two minutes.
       - alert: KeelFSMirrorBehind
         expr: |
-          max by (cluster) (
+          max by (cluster, group) (
             last_over_time(keelfs_mirror_lag_seconds[2m]) > 60
             or last_over_time(keelfs_mirror_data_lag_seconds[2m]) > 3600
             or last_over_time(keelfs_mirror_data_failing[2m]) == 1
           )
-          unless on (cluster) ALERTS{alertname=~"KeelFSMirrorHalted|KeelFSDiskFull", alertstate="firing"}
+          unless on (cluster, group) ALERTS{alertname="KeelFSMirrorHalted", alertstate="firing"}
+          unless on (cluster) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Mirror {{ $labels.cluster }} does not keep up with its source."
+          summary: "Mirror {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} does not keep up with its source."
           runbook: docs/operations/runbook/mirror-behind.md
 
       - alert: KeelFSMirrorLapsed
-        expr: max by (cluster) (last_over_time(keelfs_mirrors_lapsed[2m])) > 0
+        expr: max by (cluster, group) (last_over_time(keelfs_mirrors_lapsed[2m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Cluster {{ $labels.cluster }} no longer keeps deleted data for one of its mirrors."
+          summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} no longer keeps deleted data for one of its mirrors."
           runbook: docs/operations/runbook/mirror-lapsed.md

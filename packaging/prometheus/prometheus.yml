@@ -2,6 +2,8 @@
 # `keelfs`, and on two labels of each node:
 #   cluster   a name of your choice. A mirror is a cluster of its own
 #   node      the node's name, as `keelfs status` shows it
+# With several Raft groups, each group's process is a target of its own, and has a third label:
+#   group     the number of its Raft group
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

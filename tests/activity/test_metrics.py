@@ -39,7 +39,7 @@ WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "s
 @pytest.mark.parametrize(
     ("groups", "headings"),
     [
-        (catalog.SERVER, (*OF_LEADERS, OF_MIRRORS)),
+        (catalog.SERVER, (*OF_LEADERS, "The leader of one of several Raft groups", OF_MIRRORS)),
         (catalog.MOUNT, ("Every process", "A mount")),
         (GATEWAY, ("Every process", "A gateway")),
         (PLUGIN, ("Every process", "A CSI plugin")),

@@ -69,6 +69,7 @@ class Story:
     fires: tuple[Fires, ...] = ()
     nodes: int = 3
     scrape: str = "leader"  # of its leader
+    first_group: Story | None = None  # then this one is about Raft group 2
 
     @property
     def names(self) -> list[str]:
@@ -118,6 +119,7 @@ def _reachable(node: str) -> Series:
     return "keelfs_member_reachable", (("member", node),)
 
 
+G1, G2, BEHIND = {"group": "1"}, {"group": "2"}, Set("keelfs_catalog_behind_seconds", 30, 10, 60)
 N2, N3, VOLUME = {"node": "n2"}, {"node": "n3"}, {"volume": "test"}
 FREE, LAG = "keelfs_disk_available_bytes", "keelfs_member_lag_entries"
 STORE_ERRORS, REFUSED = "keelfs_mounts_store_errors_total", "keelfs_sessions_refused_total"
@@ -180,6 +182,37 @@ STORIES: Final = {
         ),
     ),
     "cache-fills": Story((Set(FAULTS, rising(600_000, end=30), of="prefetch"),)),
+    # Raft groups
+    "groups-healthy": Story(scrape="group", first_group=Story()),
+    "group-dies": Story(
+        (*down("n2"), *down("n3")),
+        (Fires("NoLeader", 11.5, labels=G2, summary="Cluster @ (Raft group 2) has no leader, or none of its nodes answers."),),
+        scrape="group",
+        first_group=Story(),
+    ),
+    "groups-differ": Story(
+        down("n3", 10, 60),
+        (Fires("QuorumAtRisk", 14, 60, G2), Fires("NodeDown", 20, 62, G1 | N2)),
+        scrape="group",
+        first_group=Story(down("n2", 10, 60), nodes=5),
+    ),
+    "catalog-out-of-reach": Story(
+        (BEHIND,),
+        (
+            Fires(
+                "CatalogBehind",
+                15,
+                60,
+                G2,
+                "Revoked grants do not reach cluster @ (Raft group 2), which cannot copy the catalog.",
+            ),
+        ),
+        scrape="group",
+        first_group=Story(),
+    ),
+    "first-group-dies": Story(
+        (BEHIND,), (Fires("NoLeader", 11.5, labels=G1),), scrape="group", first_group=Story((*down("n2"), *down("n3")))
+    ),
     # Disks
     "disk-full": Story(
         (
@@ -309,7 +342,10 @@ def parse(text: str) -> dict[Series, float]:
 def promtool_test(scrapes: Mapping[str, str]) -> dict[str, Any]:
     """The test file. `scrapes`: of a leader, a follower, a single server and a mirror's leader."""
     parsed = {kind: parse(text) for kind, text in scrapes.items()}
-    inputs = {name: list(_input(name, story, parsed)) for name, story in STORIES.items()}
+    parsed["group"] = parsed["leader"] | {(BEHIND.metric, ()): 0.0}  # tests/raft_groups/test_observation.py has the real one
+    inputs = {name: list(_input(name, story, parsed, G2 if story.first_group else {})) for name, story in STORIES.items()}
+    for name, story in STORIES.items():
+        inputs[name] += _input(name, story.first_group, parsed, G1) if story.first_group else ()
     together = {
         "input_series": [one for series in inputs.values() for one in series],
         "promql_expr_test": [one for name, story in STORIES.items() for one in _expected(name, story)],
@@ -328,7 +364,9 @@ def _text(labels: Mapping[str, str]) -> str:
     return "{" + ", ".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
 
 
-def _input(cluster: str, story: Story, scrapes: Mapping[str, Mapping[Series, float]]) -> Iterator[dict[str, str]]:
+def _input(
+    cluster: str, story: Story, scrapes: Mapping[str, Mapping[Series, float]], group: dict[str, str]
+) -> Iterator[dict[str, str]]:
     found: dict[tuple[str, Series], dict[float, float]] = {}
     for minute in _MINUTES:
         for node, series, value in story.moment(scrapes, minute):
@@ -341,7 +379,7 @@ def _input(cluster: str, story: Story, scrapes: Mapping[str, Mapping[Series, flo
         words = [repr(float(values[minute])) if minute in values else "stale" for minute in _MINUTES]
         # Prometheus marks a series as stale once, when it disappears.
         words = ["_" if word == before == "stale" else word for before, word in itertools.pairwise(["stale", *words])]
-        yield {"series": name + _text(dict(labels) | target), "values": " ".join(words)}
+        yield {"series": name + _text(dict(labels) | target | group), "values": " ".join(words)}
 
 
 def _labels(cluster: str, fires: Fires) -> dict[str, str]:
