@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
 _ROOT: Final = Path("/sys/fs/cgroup")
+_PERIOD_US: Final = 100_000
 
 
 @contextmanager
@@ -34,3 +35,10 @@ def cgroup(name: str, *, v1: Mapping[str, str], v2: Mapping[str, str]) -> Iterat
         for file, text in files.items():
             file.write_text(text)
         yield enter
+
+
+def cpu_quota(name: str, share: float) -> AbstractContextManager[Callable[[int], None]]:
+    """A `cgroup` with this share of a core."""
+    quota_us = round(share * _PERIOD_US)
+    v1 = {"cpu.cfs_period_us": f"{_PERIOD_US}", "cpu.cfs_quota_us": f"{quota_us}"}
+    return cgroup(name, v1=v1, v2={"cpu.max": f"{quota_us} {_PERIOD_US}"})

@@ -76,6 +76,12 @@ class Session(asyncio.Protocol):
         session.root = (await session._attached).root
         return session
 
+    @property
+    def port(self) -> int:
+        """Of this end of the connection."""
+        assert self._transport is not None
+        return int(self._transport.get_extra_info("sockname")[1])
+
     async def ask(self, request: pb.Request, *, change: bool) -> pb.Response:
         """One request alone."""
         answered = await self.run([request], change=change, in_flight=1)

@@ -6,20 +6,25 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from bench.programs import BenchError
-from keelfs.admin.node import joining, local_plan
+from keelfs.admin.node import groups, joining, local_plan
 from keelfs.admin.node.processes import stop_child
-from keelfs.admin.node.supervisor import Supervisor
+from keelfs.admin.node.supervisor import JOIN_S, Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.session.tls import ClientTlsFiles
-from keelfs.client.volume_url import parse_address
+from keelfs.client.volume_url import Address, parse_address
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.metaserver.groups.addresses import shifted
 
 LEADER = "leader"
 
@@ -38,6 +43,36 @@ def start_learners(stack: ExitStack, client: AdminClient, plan: local_plan.Local
     for node in plan.nodes[voters:]:
         joining.add(client, plan.data(node), plan.settings(node))
         stack.callback(stop_child, spawn(["server", "--data", str(plan.data(node))], plan.log(node)))
+
+
+class RaftGroups(NamedTuple):
+    """One node with TLS. `pids`: of its servers, in the order of their groups. `store`: a URL for its volumes."""
+
+    supervisor: Supervisor
+    pids: list[int]
+    store: str
+
+    def listen(self, group: int) -> str:
+        return shifted(self.supervisor.plan.nodes[0].listen, FIRST, group)
+
+    @property
+    def ports(self) -> range:
+        return range(parse_address(self.listen(FIRST)).port, parse_address(self.listen(len(self.pids) + 1)).port)
+
+
+@contextmanager
+def raft_groups(home: Path, count: int, metrics: Address | None = None) -> Iterator[RaftGroups]:
+    """Raises ClientError."""
+    plan = local_plan.make_cluster(home, 1, count)
+    local_plan.prepare(plan)
+    (home / "objects").mkdir()
+    with Supervisor(plan, None, partial(print, file=sys.stderr), metrics=metrics) as supervisor:
+        supervisor.start_servers()
+        with supervisor.admin() as client:
+            groups.add_up_to(client, count)
+            groups.await_nodes(client, JOIN_S, partial(print, file=sys.stderr))
+        pids = [*local_plan.running(plan).values(), *local_plan.group_servers(plan.data(plan.nodes[0])).values()]
+        yield RaftGroups(supervisor, pids, f"file://{home}/objects")
 
 
 class OneNode:

@@ -22,7 +22,7 @@ from itertools import count, cycle
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.cgroups import cgroup
+from bench.cgroups import cpu_quota
 from bench.nodes import start_learners
 from bench.processes import cpu_s
 from bench.programs import BenchError
@@ -42,7 +42,6 @@ FRAME_LOOKUPS: Final = 250
 _DIRECTORIES: Final = [b"d%02d" % number for number in range(20)]
 _FILES: Final = [b"f%03d" % number for number in range(500)]
 _FRAMES: Final = 16  # different ones for each session
-_PERIOD_US: Final = 100_000
 _RENEW_S: Final = 1.0
 _LEASE_S: Final = 3.5
 _WARM_S: Final = 1.0
@@ -141,13 +140,11 @@ def _fill(session: Session) -> None:
 @contextmanager
 def cluster(home: Path, size: int, quota: float) -> Iterator[LocalPlan]:
     """Up to three voters, and learners beyond that, with the files and their snapshot. `quota`: of a core, for each node."""
-    plan, quota_us = local_plan.make_cluster(home, size), round(quota * _PERIOD_US)
+    plan = local_plan.make_cluster(home, size)
     local_plan.prepare(plan)
     (home / "objects").mkdir()
-    v1 = {"cpu.cfs_period_us": f"{_PERIOD_US}", "cpu.cfs_quota_us": f"{quota_us}"}
-    v2 = {"cpu.max": f"{quota_us} {_PERIOD_US}"}
     with ExitStack() as stack:
-        enter = {node.name: stack.enter_context(cgroup(f"{size}-{node.name}", v1=v1, v2=v2)) for node in plan.nodes}
+        enter = {node.name: stack.enter_context(cpu_quota(f"{size}-{node.name}", quota)) for node in plan.nodes}
         voters = stack.enter_context(Supervisor(replace(plan, nodes=plan.nodes[:VOTERS]), None, print))
         voters.start_servers()
         with voters.admin() as client:

@@ -33,6 +33,18 @@ def test_the_rows_follow_the_rules() -> None:
         assert all(1 <= given / least < 1.6 for given, least in zip((memory, all_cached, disk), needed, strict=True))
 
 
+def test_the_rows_for_raft_groups_multiply_the_largest_one() -> None:
+    millions, _, memory, _, disk = ROWS[-1]
+    lines = re.findall(r"^\| \d+ billion .*", PAGE, re.MULTILINE)
+    rows = [[int(one.replace(",", "")) for one in re.findall(r"[\d,]+", line)] for line in lines]
+    assert rows[-1][0] == 10
+    for billions, groups, state, together, machines, *of_machine in rows:
+        assert groups * millions == billions * 1000
+        assert state == round(billions * 1e9 * stated("N bytes a file") / 2**30)
+        assert machines * together == 3 * groups
+        assert of_machine == [2 * together, memory * together, disk * together]
+
+
 def test_the_chart_has_the_defaults_of_the_first_row() -> None:
     meta = yaml.safe_load((ROOT / "packaging/helm/keelfs/values.yaml").read_text())["meta"]
     assert [gibibytes(meta["resources"]["requests"]["memory"]), gibibytes(meta["storage"]["size"])] == ROWS[0][2::2]
