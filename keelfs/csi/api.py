@@ -61,6 +61,7 @@ class Kind:
 
 CLAIM: Final = Kind("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
 CONFIG_MAP: Final = Kind("v1", "ConfigMap", "configmaps")
+STATEFUL_SET: Final = Kind("apps/v1", "StatefulSet", "statefulsets")
 EVENT: Final = Kind("v1", "Event", "events")
 LIMIT_RANGE: Final = Kind("v1", "LimitRange", "limitranges")
 NODE: Final = Kind("v1", "Node", "nodes")

@@ -15,6 +15,7 @@ import yaml
 from keelfs import __version__
 from keelfs.csi.node.settings import NodeSettings
 from keelfs.csi.pod_options import ContainerOptions
+from keelfs.metaserver.groups.addresses import shifted
 from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, manifests, rendered
 from tests.kubernetes.harness.containers import KEELFS
 from tests.kubernetes.harness.site import ROOT
@@ -134,6 +135,30 @@ def test_the_driver_can_be_installed_without_a_metadata_cluster() -> None:
 def test_a_single_metadata_pod_does_not_block_a_drain() -> None:
     assert ("PodDisruptionBudget", "keelfs-meta") in objects()
     assert ("PodDisruptionBudget", "keelfs-meta") not in objects("meta.replicas=1")
+
+
+def test_each_raft_group_has_its_ports_resources_and_metrics() -> None:
+    made = objects("meta.groups=3", "podMonitor.enabled=true", "networkPolicy.enabled=true", "meta.resources.limits.cpu=2")
+    (server,) = made["StatefulSet", "keelfs-meta"]["spec"]["template"]["spec"]["containers"]
+    ports = {one["name"]: one["containerPort"] for one in server["ports"]}
+    assert len(set(ports.values())) == len(ports) == 12
+    for name in ("client", "admin", "peer", "metrics"):
+        assert [f":{ports[f'{name}-{n}']}" for n in (2, 3)] == [shifted(f":{ports[name]}", 1, n) for n in (2, 3)]
+    assert f"--metrics=[$(POD_IP)]:{ports['metrics']}" in server["args"]
+    assert server["resources"] == {"requests": {"cpu": "750m", "memory": "4608Mi"}, "limits": {"cpu": "6"}}
+    served = {one["name"]: one["port"] for one in made["Service", "keelfs-meta-2"]["spec"]["ports"]}
+    assert served == {name: port for name, port in ports.items() if "metrics" not in name}
+    rules = [{one["port"] for one in rule["ports"]} for rule in made["NetworkPolicy", "keelfs"]["spec"]["ingress"]]
+    assert ports.keys() <= set().union(*rules)
+    assert {"peer", "peer-2", "peer-3"} in rules
+    endpoints = made["PodMonitor", "keelfs"]["spec"]["podMetricsEndpoints"]
+    labels = {
+        one["port"]: rule["replacement"] for one in endpoints for rule in one["relabelings"] if rule["targetLabel"] == "group"
+    }
+    assert labels == {"metrics": "1", "metrics-2": "2", "metrics-3": "3"}
+    (job,) = [one for (kind, name), one in made.items() if kind == "Job" and name.startswith("keelfs-setup")]
+    assert "--groups=3" in job["spec"]["template"]["spec"]["containers"][0]["args"]
+    assert any("statefulsets" in rule["resources"] for rule in made["Role", "keelfs-setup"]["rules"])
 
 
 def test_more_replicas_restart_no_metadata_pod() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -38,7 +39,11 @@ def test_a_clients_secret_is_what_the_driver_needs() -> None:
 def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ClientError, match=r"object store does not work.*store\.url.*store\.secret"):
-        setup.first_volume(Mock(volumes=list), "main", {"store": f"file://{tmp_path}/file/objects"})
+        setup.first_volume(
+            Mock(volume=Mock(side_effect=ClientError("none", errno=errno.ENOENT))),
+            "main",
+            {"store": f"file://{tmp_path}/file/objects"},
+        )
 
 
 def test_only_the_secret_of_the_ca_has_its_key() -> None:

@@ -1,4 +1,4 @@
-"""The work of the chart's Job: the Secrets, the record of the cluster, the first volume, and the driver's grant.
+"""The work of the chart's Job: the Secrets, the record of the cluster, the first volume, the driver's grant, Raft groups.
 
 Every step may be repeated.
 """
@@ -35,7 +35,7 @@ _STORE_ADVICE: Final = (
 
 
 async def set_up(
-    replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any], operator: str
+    replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any], operator: str, groups: int = 1
 ) -> None:
     """Without a `volume`, only the Secrets and the record. `operator`: one of the clients, or empty. Raises ClientError."""
     kubernetes = api.Api.connect("setup")
@@ -52,6 +52,8 @@ async def set_up(
                 await asyncio.to_thread(first_volume, cluster, volume, settings)
             if operator:
                 await asyncio.to_thread(cluster.add_grant, grants.encode(Grant(operator, Role.OPERATOR)))
+            if volume:
+                await add_groups(kubernetes, cluster, groups)
     finally:
         await kubernetes.close()
 
@@ -93,10 +95,36 @@ async def _record(kubernetes: api.Api, cluster_id: str) -> None:
         await kubernetes.create(api.CONFIG_MAP, {"metadata": metadata, "data": {"id": cluster_id}})
 
 
+async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> None:
+    """Until the cluster has `count` Raft groups. Raises ClientError, also if it has more."""
+    known = len(await asyncio.to_thread(cluster.groups, at_leader=True)) or 1
+    if known > count:
+        raise ClientError(f"the cluster has {known} Raft groups, but the pods have ports for {count}; set meta.groups={known}")
+    # An old pod could not serve a new group, and the new pods would wait for that group before they become ready.
+    until_s = time.monotonic() + _WAIT_S
+    while known < count and not _is_updated(await kubernetes.get(api.STATEFUL_SET, addresses.NAME, kubernetes.namespace)):
+        if time.monotonic() > until_s:
+            raise ClientError(
+                f"the StatefulSet {addresses.NAME} still has old pods, so no Raft group was added; check its pods"
+            )
+        await asyncio.sleep(1)
+    for number in range(known + 1, count + 1):
+        await asyncio.to_thread(cluster.set_group, number)
+        say(f"added Raft group {number}")
+
+
+def _is_updated(found: api.Json | None) -> bool:
+    if found is None:
+        return False
+    status = found.get("status", {})
+    is_seen = status.get("observedGeneration") == found["metadata"]["generation"]
+    return bool(is_seen and status.get("updatedReplicas") == found["spec"]["replicas"])
+
+
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
     """Create or update the volume, and give the driver its grant. Raises ClientError."""
     try:
-        if name in {volume.name for volume in cluster.volumes()}:
+        if formatting.exists(cluster, name):
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
             store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
         else:

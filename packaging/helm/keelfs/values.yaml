@@ -35,6 +35,7 @@ pods:
 meta:
   enabled: true
   replicas: 3  # 1, 3 or 5
+  groups: 1  # Raft groups, each a process in every pod; it can only be raised
   storage:
     className: ""  # of local or block storage, never of KeelFS; empty: the default class
     size: 20Gi
@@ -44,7 +45,7 @@ meta:
   deleteDelay: 30s  # to restore an old backup completely, deleted data must be kept for as long
   keySecret: ""  # a Secret whose volume.key has the keys of all encrypted volumes with presigned URLs
   extraArgs: []  # more options of `keelfs server`
-  resources:
+  resources:  # for each Raft group
     requests: {cpu: 250m, memory: 1536Mi}  # this and the disk are for 10 million files: docs/operations/sizing.md
   priorityClassName: keelfs-meta  # the chart creates this one
 

@@ -12,6 +12,7 @@ import typer
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.quantity import parse_duration
+from keelfs.core.numbers import GROUPS_MAX
 from keelfs.csi.names import NAMESPACE
 
 _AGAIN_S: Final = 1.0
@@ -19,6 +20,7 @@ _AGAIN_S: Final = 1.0
 
 def setup(
     replicas: Annotated[int, typer.Option(min=1, max=9, help="Number of metadata pods.")] = 3,
+    groups: Annotated[int, typer.Option(min=1, max=GROUPS_MAX, help="Number of Raft groups.")] = 1,
     days: Annotated[int, typer.Option(min=1, help="Days until a new certificate expires.")] = 365,
     client: Annotated[list[str] | None, typer.Option(help="Also issue a Secret for this identity. May be repeated.")] = None,
     operator: Annotated[str, typer.Option(help="The same, and give this identity the role operator.")] = "",
@@ -40,7 +42,7 @@ def setup(
         "backup_interval_s": int(parse_duration(backup_interval)),
         "backup_count": backups,
     }
-    asyncio.run(set_up(replicas, [*(client or ()), *filter(None, [operator])], days, volume, settings, operator))
+    asyncio.run(set_up(replicas, [*(client or ()), *filter(None, [operator])], days, volume, settings, operator, groups))
 
 
 def join(

@@ -39,6 +39,18 @@ securityContext:
   {{- include "keelfs.restricted" . | nindent 2 }}
 {{- end }}
 
+{{/* Takes (list . "NAME"...). Gives these ports of the Raft groups after the first as JSON, such as {"admin-2": 7424}. */}}
+{{- define "keelfs.groupPorts" -}}
+{{- $first := dict "client" 7420 "admin" 7421 "peer" 7422 "metrics" 7620 }}
+{{- $ports := dict }}
+{{- range $before := untilStep 1 (int (first .).Values.meta.groups) 1 }}
+{{- range rest $ }}
+{{- $_ := set $ports (printf "%s-%d" . (add1 $before)) (add (get $first .) (mul 3 $before)) }}
+{{- end }}
+{{- end }}
+{{- toJson $ports }}
+{{- end }}
+
 {{- define "keelfs.bucketKeys" -}}
 envFrom: [{{ with .Values.store.secret }}{secretRef: {name: {{ . }}}}{{ end }}]
 {{- end }}

@@ -111,7 +111,8 @@ any process slow, so the liveness probe waits three minutes.
 */}}
 {{- define "keelfs.addMetrics" -}}
 {{- $pod := last . }}
-{{- with get (dict "meta" 7423 "controller" 7425 "node" 7426 "webhook" 7427 "dashboard" 7428 "s3" 7442 "webdav" 7443) (index . 1) }}
+{{- $ofMeta := gt (int (first .).Values.meta.groups) 1 | ternary 7620 7423 }}{{/* 7423 belongs to the second Raft group. */}}
+{{- with get (dict "meta" $ofMeta "controller" 7425 "node" 7426 "webhook" 7427 "dashboard" 7428 "s3" 7442 "webdav" 7443) (index . 1) }}
 {{- $container := first $pod.spec.containers }}
 {{- $address := dict "name" "POD_IP" "valueFrom" (dict "fieldRef" (dict "fieldPath" "status.podIP")) }}
 {{- $_ := set $container "env" (append ($container.env | default list) $address) }}

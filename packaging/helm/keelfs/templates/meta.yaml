@@ -3,6 +3,12 @@
 {{- if and .Values.storageClass.enabled (eq ($meta.storage.className | default (ternary .Values.storageClass.name "" .Values.storageClass.isDefault)) .Values.storageClass.name) }}
 {{- fail "KeelFS cannot keep its metadata on KeelFS: set meta.storage.className to a class of local or block storage" }}
 {{- end }}
+{{- range list "controller" "node" "mount" "webhook" "dashboard" "gateway" }}
+{{- $both := and (include "keelfs.options" (list $ "meta") | fromJson).hostNetwork (include "keelfs.options" (list $ .) | fromJson).hostNetwork }}
+{{- if and $both (gt (int $meta.groups) 1) }}
+{{- fail (printf "the Raft groups need ports that the pods of %s use, and both have hostNetwork: set meta.hostNetwork to false" .) }}
+{{- end }}
+{{- end }}
 {{ include "keelfs.serviceAccount" (list . "meta") }}
 automountServiceAccountToken: false
 {{- if eq (toString $meta.priorityClassName) "keelfs-meta" }}
@@ -47,6 +53,9 @@ spec:
     - {name: client, port: 7420}
     - {name: admin, port: 7421}
     - {name: peer, port: 7422}
+    {{- range $name, $port := include "keelfs.groupPorts" (list $ "client" "admin" "peer") | fromJson }}
+    - {name: {{ $name }}, port: {{ $port }}}
+    {{- end }}
 {{- end }}
 {{- if gt (int $meta.replicas) 1 }}
 ---
@@ -67,6 +76,13 @@ spec:
 
 {{- define "keelfs.meta" }}
 {{- $meta := .Values.meta }}
+{{- $resources := deepCopy $meta.resources }}
+{{- range $amounts := gt (int $meta.groups) 1 | ternary (list $resources.requests $resources.limits) list }}
+{{- range $name, $amount := $amounts }}
+{{- $number := regexFind "^[0-9.]+" (toString $amount) }}
+{{- $_ := set $amounts $name (print (printf "%.3f" (mulf $number $meta.groups) | trimSuffix ".000") (trimPrefix $number (toString $amount))) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 spec:
@@ -138,6 +154,9 @@ spec:
             - {name: client, containerPort: 7420}
             - {name: admin, containerPort: 7421}
             - {name: peer, containerPort: 7422}
+            {{- range $name, $port := include "keelfs.groupPorts" (list . "client" "admin" "peer" "metrics") | fromJson }}
+            - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- end }}
           # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
           startupProbe:
             exec:
@@ -150,7 +169,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 5
-          resources: {{ toJson $meta.resources }}
+          resources: {{ toJson $resources }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: certs, mountPath: /certs}

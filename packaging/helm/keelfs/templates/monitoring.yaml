@@ -22,6 +22,18 @@ spec:
         - {action: replace, targetLabel: job, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], replacement: keelfs-$1}
         - {action: replace, targetLabel: job, sourceLabels: [job], regex: keelfs-meta, replacement: keelfs}
         - {action: replace, targetLabel: node, sourceLabels: [__meta_kubernetes_pod_name], regex: (keelfs-meta-.*)}
+        {{- with include "keelfs.groupPorts" (list $ "metrics") | fromJson }}
+        - {action: replace, targetLabel: group, sourceLabels: [job], regex: keelfs, replacement: "1"}
+    {{- range $port, $_ := . }}
+    - port: {{ $port }}
+      interval: {{ $monitor.interval }}
+      relabelings:
+        - {action: replace, targetLabel: cluster, replacement: {{ quote $monitor.cluster }}}
+        - {action: replace, targetLabel: job, replacement: keelfs}
+        - {action: replace, targetLabel: node, sourceLabels: [__meta_kubernetes_pod_name]}
+        - {action: replace, targetLabel: group, replacement: {{ trimPrefix "metrics-" $port | quote }}}
+    {{- end }}
+        {{- end }}
         {{- end }}
 {{- end }}
 {{- end }}

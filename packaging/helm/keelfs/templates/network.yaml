@@ -13,11 +13,18 @@
 {{- fail (printf "the pods of %s have hostNetwork, so the NetworkPolicy would keep them from the metadata servers: add the nodes' addresses to networkPolicy.clients, as an ipBlock" .) }}
 {{- end }}
 {{- end }}
-{{- $metrics := dict "from" $policy.monitoring "ports" (list (dict "port" "metrics")) }}
+{{- $ports := dict }}
+{{- range $kind := list "client" "admin" "peer" "metrics" }}
+{{- $_ := set $ports $kind (list (dict "port" $kind)) }}
+{{- range $name, $_ := include "keelfs.groupPorts" (list $ $kind) | fromJson }}
+{{- $_ = set $ports $kind (append (get $ports $kind) (dict "port" $name)) }}
+{{- end }}
+{{- end }}
+{{- $metrics := dict "from" $policy.monitoring "ports" $ports.metrics }}
 {{- /* A rule applies only to the pods that have a port with its name. */}}
 {{- $ofParts := list $metrics
-  (dict "from" $clients "ports" (list (dict "port" "client") (dict "port" "admin")))
-  (dict "from" (list (dict "podSelector" $meta)) "ports" (list (dict "port" "peer")))
+  (dict "from" $clients "ports" (concat $ports.client $ports.admin))
+  (dict "from" (list (dict "podSelector" $meta)) "ports" $ports.peer)
   (dict "from" $policy.apiServer "ports" (list (dict "port" "webhook")))
   (dict "from" $policy.users "ports" (list (dict "port" "gateway") (dict "port" "dashboard"))) }}
 {{- /* The members of a cache group listen on any port. */}}

@@ -11,6 +11,9 @@ spec:
         - csi
         - setup
         - --replicas={{ $.Values.meta.replicas }}
+        {{- if gt (int $.Values.meta.groups) 1 }}
+        - --groups={{ $.Values.meta.groups }}
+        {{- end }}
         - --days={{ $.Values.certificates.days }}
         {{- range concat $.Values.certificates.clients $.Values.gateway.clients | uniq }}
         - --client={{ . }}
@@ -50,6 +53,9 @@ rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+  {{- if gt (int .Values.meta.groups) 1 }}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [keelfs-meta], verbs: [get]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
