@@ -164,13 +164,13 @@ def gains(runs: Mapping[Case, Sequence[Run]], case: Case) -> list[float]:
 
 def table(runs: Mapping[Case, Sequence[Run]]) -> str:
     head = "| changes in | groups | a second | times one group | range | goal | CPU for a change | CPU of the load "
-    lines = [f"{head}| messages a second | when idle | more for a change |", "|---" * 11 + "|"]
+    lines = [f"{head}| messages a second | a second when idle | for a change |", "|---" * 11 + "|"]
     for case, some in runs.items():
         mid, gain = Run(*map(statistics.median, zip(*some, strict=True))), gains(runs, case)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if case.groups > 1 else " | "
         goal = GOAL if case.groups > 1 and not case.is_hot else ""
         cpu = f"{mid.servers_cpu / mid.changes * 1e6:.0f} µs | {mid.load_cpu:.1%}"
-        sent = f"{mid.messages:.0f} | {mid.idle_messages:.0f} | {(mid.messages - mid.idle_messages) / mid.changes:z.3f}"
+        sent = f"{mid.messages:.0f} | {mid.idle_messages:.0f} | {mid.messages / mid.changes:.3f}"
         place = "one directory" if case.is_hot else "a directory for each session"
         lines.append(f"| {place} | {case.groups} | {mid.changes:,.0f} | {times} | {goal} | {cpu} | {sent} |")
     return "\n".join(lines)

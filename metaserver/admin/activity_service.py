@@ -15,7 +15,7 @@ from keelfs import __version__
 from keelfs.base.paced import paced
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.access.grant import Role
-from keelfs.core.cluster import catalog
+from keelfs.core.cluster import catalog, moves
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
@@ -143,7 +143,8 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         for number, count in (+requests).most_common(LISTED_MAX):
             with contextlib.suppress(FsError, CorruptState):  # it is gone
                 volume = reads.volume(txn, number)
-                is_movable = volume.is_live and leader_state.owns_data() and quarantine.find(txn, number) is None
+                is_held = quarantine.find(txn, number) is not None or moves.find(txn, number).is_under_way
+                is_movable = volume.is_live and leader_state.owns_data() and not is_held
                 told.busiest.add(name=volume.name, requests_per_s=count / load.span_s, movable=is_movable)
         return told
 
