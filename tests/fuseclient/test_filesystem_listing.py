@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
-from test_filesystem_names import answer, at_once, make
+from test_filesystem_names import answer, at_once, make, refusal
 
+from keelfs.client.cache import staleness
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.session.events import LOST
 from keelfs.protos import meta_pb2 as pb
@@ -208,3 +210,45 @@ async def test_a_listing_does_not_end_early_if_its_cache_is_dropped_while_it_fet
     else:
         fs.cache.dirs.at(ROOT).relist()
     assert names(await fetching)[:3] == expected[50:53]
+
+
+async def test_a_page_is_not_taken_for_empty_when_many_own_changes_overtake_it(
+    fs: FileSystem, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staleness, "MARKS_MAX", 3)
+    meta.populate(ROOT, [b"old"])
+    reading = await _with_page_under_way(fs, meta)
+    for n in range(4):
+        await fs.names.mkdir(ROOT, b"new%d" % n, 0o755, 0, USER)
+    meta.deliver()
+    assert b"old" in names(await reading)
+    assert await answer(fs.names.lookup(ROOT, b"old", USER)) is not None
+
+
+@pytest.mark.parametrize("first", ["the page", "the refusal"])
+@pytest.mark.parametrize("listed", [[b"kept"], [b"a", b"kept", b"z"]])
+async def test_a_listing_has_an_entry_whose_change_is_refused_meanwhile(
+    fs: FileSystem, meta: LocalMeta, listed: list[bytes], first: str
+) -> None:
+    meta.populate(ROOT, listed)
+    reading = await _with_page_under_way(fs, meta)
+    meta.holding = True
+    refused = asyncio.ensure_future(refusal(fs.names.rmdir(ROOT, b"kept", USER)))
+    await asyncio.sleep(0)
+    meta.holding = False
+    if first == "the refusal":
+        meta.held.reverse()
+    meta.deliver()
+    assert await refused == errno.ENOTDIR
+    assert names(await reading) == listed
+
+
+async def _with_page_under_way(fs: FileSystem, meta: LocalMeta) -> asyncio.Future[list]:
+    """One readdir of the root, after the dots. Its page arrives with `meta.deliver`."""
+    meta.holding = True
+    reading = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 2, plus=True)))
+    for _ in ("the reader", "its page"):  # each is a task
+        await asyncio.sleep(0)
+    assert meta.held
+    meta.holding = False
+    return reading

@@ -8,7 +8,7 @@ The two are separate:
 
 A name changed by another client is in `doubt` until it is looked up again, and the listing is torn. `unplaced` counts names
 whose cookie is not known. A listing is not `exact` if it is torn, or complete without a place for every name: a new reader
-then reads it again.
+then reads it again. A reader that already waits still gets the entries in doubt: a refused change leaves its name as it was.
 
 Requests about the directory that are under way are counted (`ask`, `answered`). Names that change in the meantime are marked,
 so that an older answer cannot restore or remove them.
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -59,6 +60,7 @@ class Directory:
     _holes: int = 0
     _torn: bool = False  # another client changed names since the listing began
     _unsettled: set[bytes] = field(default_factory=set)  # names in doubt that the current listing will settle
+    _withheld: dict[int, DirItem] = field(default_factory=dict)  # by cookie: what a torn listing lacks
 
     def __post_init__(self) -> None:
         self.cursor = self.base
@@ -105,6 +107,8 @@ class Directory:
         if self.complete or self.asking or self.cursor > self.base:
             self.doubt.add(name)
             self._torn = True
+            if item is not None:
+                self.withhold(item._replace(attr=None))
         if self.asking:
             self.marks.mark(name)
         if len(self.doubt) > _DOUBT_MAX:
@@ -167,6 +171,24 @@ class Directory:
                     break
         return found
 
+    def withhold(self, item: DirItem) -> None:
+        """The listing lacks this entry, which may be outdated. It must have no attributes, or the kernel would cache it."""
+        if self._torn and item.cookie:
+            self._withheld[item.cookie] = item
+
+    def with_withheld(self, items: Sequence[DirItem], cookie: int) -> Sequence[DirItem]:
+        """Fill the gaps in `items`, which follow `cookie`. Only for a reader that began before the listing was torn."""
+        if not self._withheld:
+            return items
+        last = items[-1].cookie if items else self.cursor
+        found = {at: one for at, one in self._withheld.items() if cookie < at <= last and self._may_lack(one.name)}
+        found.update({one.cookie: one for one in items})
+        return [found[at] for at in sorted(found)]
+
+    def _may_lack(self, name: bytes) -> bool:
+        """Whether the name may exist, and has no place in the listing."""
+        return name in self.doubt or (name in self.names and not self.names[name].cookie)
+
     def relist(self) -> None:
         """Restart the listing; `names` stays."""
         self._cookies = []
@@ -175,6 +197,7 @@ class Directory:
         self.base = self.cursor = 0
         self.era += 1
         self._torn = False
+        self._withheld = {}
         self._unsettled = set(self.doubt)
 
     def left(self, cookie: int) -> int:

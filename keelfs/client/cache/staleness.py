@@ -40,6 +40,10 @@ class Overtakes(Generic[K]):
             return False
         return tick < self._floor or self._marked.get(key, 0) > tick
 
+    def hits_all(self, tick: int) -> bool:
+        """Whether `hit` is true for every key, also for those that have not changed."""
+        return tick < self._floor
+
     def quiet(self) -> None:
         """No requests are under way: drop the marks."""
         if self._marked:

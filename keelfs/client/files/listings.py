@@ -168,6 +168,7 @@ class Listings:
             directory = self._source(handle, cookie, strict)
             if directory.covers(cookie) and (directory.exact or not strict):
                 items, _ = self._serve(handle, directory, cookie, plus)
+                items = directory.with_withheld(items, cookie)
                 if items or directory.cursor == END:
                     return items
             await self.page(directory, raising=True)
@@ -285,7 +286,7 @@ class Listings:
             response = await self._read_page(directory.ino, directory.cursor, first_chunks)
             if response.attr:
                 self._cache.learn(response.attr, tick)
-            if era == directory.era:
+            if era == directory.era and not directory.marks.hits_all(asked):  # or it would count as a page without entries
                 self._take(directory, response, tick, asked)
         except FsError as error:
             return error
@@ -314,6 +315,8 @@ class Listings:
             attr = self._learn(ino, raw, tick) if raw else None
             if still or not hit(name, asked):
                 place(DirItem(name, ino, entry.type, last, attr))
+            else:
+                directory.withhold(DirItem(name, ino, entry.type, last, None))
         directory.page_done(last, response.eof or not entries)
         self._dirs.grown(directory, len(entries))
 
