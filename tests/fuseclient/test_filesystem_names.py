@@ -10,6 +10,7 @@ from local_mount import USER, mount
 
 from keelfs.base.errors import FsError
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import APPEND_FL
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -200,3 +201,12 @@ async def test_a_strong_mount_asks_whatever_it_knows(meta: LocalMeta) -> None:
     meta.populate(top, [b"new"])
     opened = fs.listings.opendir(top, USER)
     assert b"new" in [item.name for item in await answer(fs.listings.readdir(top, opened.fh, 0, plus=True))]
+
+
+async def test_a_strong_mount_asks_for_the_names_of_extended_attributes_and_for_flags(meta: LocalMeta) -> None:
+    fs = mount(meta, strong=True)
+    ino = await make(fs, ROOT, b"f")
+    meta.foreign(setxattr=pb.SetXattr(ino=ino, name=b"user.a", value=b"1"), told=False)
+    assert await answer(fs.attributes.listxattr(ino, USER)) == b"user.a\0"
+    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=APPEND_FL), told=False)
+    assert await answer(fs.attributes.getflags(ino)) == APPEND_FL

@@ -219,7 +219,7 @@ class Attributes:
     # inode flags
 
     def getflags(self, ino: int) -> int | Awaitable[int]:
-        attr = self._attrs.get(ino)
+        attr = None if self._cache.always_asks else self._attrs.get(ino)
         return self._getflags(ino) if attr is None else inode_flags_of(attr) & KNOWN_FL
 
     async def _getflags(self, ino: int) -> int:
@@ -284,7 +284,7 @@ class Attributes:
         return bytes(response.data)
 
     def listxattr(self, ino: int, caller: Caller) -> bytes | Awaitable[bytes]:
-        attr = self._attrs.get(ino)
+        attr = None if self._cache.always_asks else self._attrs.get(ino)
         return b"" if attr is not None and lacks_xattrs(attr) else self._listxattr(ino, caller)
 
     async def _listxattr(self, ino: int, caller: Caller) -> bytes:

@@ -65,7 +65,7 @@ class MetadataCache:
         self.data = data
         self.root = meta.root
         self.kernel: KernelCache | None = None
-        self.always_asks = False  # lookup, getattr, getxattr and opendir use no cached answer
+        self.always_asks = False  # lookup, opendir, and reads of attributes and flags use no cached answer
         self.on_lock_granted: Callable[[int], None] | None = None
         self.attrs = AttrCache(attrs_max)
         self.root_attr: Attr | None = None  # last known, used while the service is unreachable
