@@ -100,6 +100,9 @@ class Cluster:
     def volumes(self) -> list[admin_pb2.Volume]:
         return [self.found, admin_pb2.Volume(name="half", loading=True), admin_pb2.Volume(name="gone", destroyed=True)]
 
+    def own_volumes(self) -> list[admin_pb2.Volume]:
+        return self.volumes()
+
     def members(self) -> admin_pb2.MembersReply:
         return admin_pb2.MembersReply(cluster_id="c1")
 
@@ -453,3 +456,25 @@ def test_a_round_continues_an_interrupted_backup_and_then_releases_its_snapshot(
     assert (len(made.chain), backups.damaged_link(store, made)) == (3 if resumes else 1, "")
     assert (set(cluster.snapshots), links(store)) == ({made.name}, {link.name for link in made.chain})
     assert not backups.unfinished(store, "v")
+
+
+def test_a_full_backup_resumes_when_the_server_has_refused_an_increment(
+    store: LocalDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after a repair, or `chattr -d`."""
+
+    def records(volume: str, path: bytes, backup: str, base: str, position: bytes) -> Iterator[bytes]:
+        writer, header = dump_frames.FrameWriter(), Header(base=base if position else "", position=position)
+        yield writer.start(dump_frames.OF_RECORDS) + writer.frame(dump_frames.HEADER, header.SerializeToString())
+        yield writer.frame(dump_frames.BATCH, Records(position=position + b"+").SerializeToString())
+        if position:
+            yield writer.frame(dump_frames.END, b"")
+
+    cluster = WithSnapshots(store)
+    assert not cluster.round_at(1)
+    monkeypatch.setattr(backups, "PART_BYTES", 1)
+    monkeypatch.setattr(cluster, "dump", records)
+    assert "cut" in cluster.round_at(2)
+    assert not cluster.round_at(3)
+    assert [(one.base, one.interruptions) for one in backups.find(store)] == [("", 0), ("", 1)]
+    assert set(cluster.snapshots) == backups.names(store, "v")

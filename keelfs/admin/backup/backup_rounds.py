@@ -150,7 +150,8 @@ def _back_up(
                 return Done(volume.name, None, 0, "")
         try:
             base, damage = _base(volume, store, prefix)
-            made = _save(client, volume, store, prefix, now_s, base or _resumable(client, volume, store, prefix), advance)
+            # An unfinished backup comes first: the server may have refused to extend `base`, and would do so again.
+            made = _save(client, volume, store, prefix, now_s, _resumable(client, volume, store, prefix) or base, advance)
         except ClientError:
             with suppress(ClientError):  # a lower count must free space also when a disk is too full for a new backup
                 _prune(client, volume, store, prefix)
