@@ -103,6 +103,7 @@ nav:
   - Operations:
       - Run:
           - operations/clusters.md
+          - operations/groups.md
           - operations/sizing.md
           - operations/move-a-volume.md
           - operations/long-work.md

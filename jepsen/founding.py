@@ -43,6 +43,9 @@ def found_cluster(
 def add_groups(client: AdminClient, count: int) -> None:
     """Give a running cluster so many Raft groups, complete on return. The plan must have room for their ports
     (`local_plan.make_cluster`). A killed node leaves their servers running (`local_plan.group_servers`). Raises ClientError."""
+    until = time.monotonic() + PATIENCE_S
+    while not all(one.reachable for one in groups.led(client).members) and time.monotonic() < until:
+        time.sleep(_LOOK_S)  # the leader must know the release of each learner
     groups.add_up_to(client, count)
     groups.await_nodes(client, PATIENCE_S, lambda text: None)
 

@@ -51,7 +51,7 @@ from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.groups import mirror_nodes, referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
@@ -378,7 +378,9 @@ class Server:
         """The names in the certificates of this cluster's nodes."""
         members = self._cluster.membership.members if self._cluster is not None and self._recovered else ()
         names = [member.name for member in members]
-        if self.config.group != catalog.FIRST and mirror.find(self.store) is None:
+        if self.config.group != catalog.FIRST and mirror.find(self.store) is not None:
+            names += mirror_nodes.read(self.config.data_dir)
+        elif self.config.group != catalog.FIRST:
             with contextlib.suppress(CorruptState):
                 names += first.nodes if (first := catalog.group(self.store, catalog.FIRST)) is not None else ()
         if self.config.tls is None:

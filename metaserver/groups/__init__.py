@@ -2,6 +2,7 @@
 
 addresses.py   where the groups listen
 referrals.py   sending a client to the group that has its volume
+mirror_nodes.py  the names of a mirror's nodes, which its catalog lacks
 calls.py       calls to another group's leader
 catalog.py     what every leader does about the catalog
 original.py    the first group's leader: answers polls, and places new volumes

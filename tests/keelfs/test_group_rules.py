@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keelfs.admin.node import group_rules
-from keelfs.admin.node.group_rules import CHOSEN_S, STEADY_S, Handover
+from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Departures, Handover
 from keelfs.protos import admin_pb2
 
 FIRST = {"a": True, "b": True, "c": True, "d": False}
@@ -28,8 +28,7 @@ def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None
     ("nodes", "members", "leaves"),
     [
         ("", "a b c d?", ""),
-        ("", "a b c x!", "x"),
-        ("", "a b c x", ""),  # after a recovery of the first group, x is still to be added there
+        ("", "a b c x!", ""),
         ("", "a b c d", "d"),  # it joins again without a vote
         ("", "a b c! d", ""),
         ("bcd", "a b c d", "a"),
@@ -43,6 +42,13 @@ def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None
 )
 def test_a_working_member_leaves_only_when_all_wanted_voters_work(nodes: str, members: str, leaves: str) -> None:
     assert group_rules.surplus(tuple(nodes), FIRST, seen(members)) == leaves
+
+
+def test_a_node_that_left_the_cluster_is_removed_only_after_a_long_silence() -> None:
+    """A restored first group lacks the other nodes until the operator has added them again."""
+    departures = Departures()
+    looks = [(0, "x!"), (DEPARTED_S - 1, "x!"), (DEPARTED_S, "x"), (DEPARTED_S + 1, "x!"), (2 * DEPARTED_S + 1, "x!")]
+    assert [departures.due(FIRST, seen(f"a b! {member}"), now_s) for now_s, member in looks] == ["", "", "", "", "x"]
 
 
 def test_the_leaders_are_spread_over_the_voters() -> None:

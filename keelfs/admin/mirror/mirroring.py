@@ -22,9 +22,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.admin.node import node_directory, node_grant
+from keelfs.admin.node import group_directory, groups, local_plan, node_directory, node_grant
 from keelfs.admin.node.image_download import download
-from keelfs.admin.node.local_plan import holder
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import mirror_store
 from keelfs.admin_client import AdminClient
@@ -36,6 +35,7 @@ from keelfs.base.forked import Progress, silent
 from keelfs.core import keys, machine
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import mirror
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.volumes import keep_only
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.image.file import ImageHeader
@@ -72,6 +72,47 @@ def create(
     """Create the mirror, and return the source's index at which it begins. `chosen`: names of the volumes to mirror; empty =
     all. Raises ClientError; the same call again starts over."""
     node_directory.check_settings(data, made)
+    if further := list(source.each_group().items())[1:]:
+        require_whole(own is not None or bool(chosen))
+        node_directory.begin_restore(data)
+        for group, client in further:
+            place = group_directory.path(data, group)
+            if place.exists():  # from an earlier attempt, whose ID the source knows
+                (place / node_directory.UNFINISHED_NAME).touch()
+            with groups.named(group, [group]):
+                _create(client, place, group_directory.settings(made, group), connect, progress)
+    return _create(source, data, made, connect, progress, own, chosen)
+
+
+def require_whole(is_special: bool) -> None:
+    """For a source with several Raft groups. `is_special`: the mirror has a store of its own, or only some volumes. Raises
+    ClientError."""
+    if is_special:
+        why = "a mirror of a cluster with several Raft groups has all volumes, and uses the source's store"
+        raise ClientError(f"{why}; --store and --volume are not supported there", exit_code=ExitCode.USAGE)
+
+
+def add_group(here: AdminClient, data: Path, made: NodeSettings, group: int, connect: Connect, progress: Progress) -> int:
+    """Give a running mirror a Raft group that it lacks. `here`: its first group. Returns the index. Raises ClientError."""
+    standing = here.mirror_status()
+    if not standing.mirrors or group == FIRST:
+        raise ClientError("--group adds a further Raft group to a running mirror", exit_code=ExitCode.USAGE)
+    require_whole(bool(standing.store or standing.volumes))
+    with connect(standing.through or standing.source) as source:
+        place, settings = group_directory.path(data, group), group_directory.settings(made, group)
+        return _create(source.of_group(group), place, settings, connect, progress)
+
+
+def _create(
+    source: AdminClient,
+    data: Path,
+    made: NodeSettings,
+    connect: Connect,
+    progress: Progress,
+    own: OwnStore | None = None,
+    chosen: Collection[str] = (),
+) -> int:
+    """Of one Raft group."""
     standing = source.mirror_status()
     if standing.halted:
         raise ClientError(
@@ -155,7 +196,7 @@ def renew(
         raise ClientError(
             f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
         )
-    before = node_directory.cluster_id(data)
+    before = {group: node_directory.cluster_id(place) for group, place in group_directory.chosen(data, None).items()}
     fresh = data.with_name(f"{data.name}.new")
     if fresh.exists():
         if not (fresh / node_directory.UNFINISHED_NAME).exists():
@@ -167,26 +208,28 @@ def renew(
     if not chosen and was is not None:
         chosen = [volume.name for volume in source.volumes() if volume.id in was.volumes]
     index = create(source, fresh, made, connect, progress, own, chosen)
-    stop(data)
+    for place in (data, *local_plan.group_servers(data)):
+        stop(place)
     aside = _free_name(data)
     os.rename(data, aside)
     os.rename(fresh, data)
     sync_directory(data.parent, strict=True)
-    if before:
-        with _owner(source, connect) as owner:
+    with _owner(source, connect) as owner:
+        for group, client in owner.each_group().items():
             try:
-                owner.forget_mirror(before, missing_ok=True)
+                if before.get(group):
+                    client.forget_mirror(before[group], missing_ok=True)
             except ClientError as error:
                 if error.errno != errno.EACCES:
                     raise
-                say(f"the source still keeps data for the old mirror; ask for: {command('mirror', 'forget', before)}")
+                say(f"the source still keeps data for the old mirror; ask for: {command('mirror', 'forget', before[group])}")
     return Renewed(index, aside)
 
 
 def stop(data: Path) -> None:
     """Stop the server that runs in this directory, if there is one. Raises ClientError."""
     lock = data / "state" / "keelfs.lock"
-    pid = holder(lock)
+    pid = local_plan.holder(lock)
     if pid is None:
         return
     try:
@@ -199,7 +242,7 @@ def stop(data: Path) -> None:
     except ProcessLookupError:
         pass
     until_s = time.monotonic() + STOP_S
-    while holder(lock) is not None:
+    while local_plan.holder(lock) is not None:
         if time.monotonic() > until_s:
             raise ClientError(f"the server on {data} (process {pid}) does not stop; stop it, and repeat the command")
         time.sleep(_LOOK_S)

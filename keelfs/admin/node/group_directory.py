@@ -26,7 +26,7 @@ from keelfs.raft.log.disk import RealDisk
 
 GROUPS: Final = "groups"
 ADDRESSES: Final = ("listen", "admin", "peer", "advertise_client", "advertise_admin", "advertise_peer")
-_STARTED: Final = "groups-started"
+STARTED: Final = "groups-started"
 _WANTED: Final = "groups-wanted"
 
 
@@ -65,13 +65,13 @@ def settings(first: NodeSettings, group: int) -> NodeSettings:
 
 
 def has_started(data: Path, group: int) -> bool:
-    return (data / _STARTED / str(group)).exists()
+    return (data / STARTED / str(group)).exists()
 
 
 def note_start(data: Path, group: int) -> None:
     """Record durably that the group runs here. Raises OSError."""
     if not has_started(data, group):
-        _write(data / _STARTED / str(group), "")
+        _write(data / STARTED / str(group), "")
 
 
 def command_file(data: Path, group: int) -> Path:

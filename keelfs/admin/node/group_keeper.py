@@ -3,16 +3,19 @@
 Each node adds and promotes itself. The node that leads the group removes others, and hands the leadership over. Rules:
 - A directory that exists is served, whatever the first group says or does.
 - Before it founds a group or changes its members, a node confirms its view of the first group with that group's leader.
-- Only the catalog's founder founds a group, and only if the group has never run here. A mirror founds none.
+- Only the catalog's founder founds a group, and only if the group has never run here. On a mirror, the first voter by
+  name copies the source's group instead.
 - A node that has lost the group's directory replaces its own former member, unless that is reachable.
 - A node that the group has removed sets its directory aside. It joins again if it is still wanted.
 """
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -24,6 +27,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.metaserver.groups import mirror_nodes
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.raft.log.raft_log import WAL_NAME
 from keelfs.raft.offline.founding import STATE_NAME
@@ -44,6 +48,7 @@ LOOK_S: Final = 1.0
 _HURRY_S: Final = 0.2  # between the steps of joining
 _HURRY_FOR_S: Final = 10.0
 _ASK_S: Final = 5.0
+_COPY_AGAIN_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +105,7 @@ class GroupKeeper(threading.Thread):
         self._made = group_directory.settings(first.settings, group)
         self._directory = group_directory.path(first.data, group)
         self._handover = group_rules.Handover(group)
+        self._departures = group_rules.Departures()
         self._own = client_of(self._made, self._made.told_admin)
 
     def run(self) -> None:
@@ -123,12 +129,14 @@ class GroupKeeper(threading.Thread):
     def _step(self) -> bool:
         """Returns whether there was nothing to do. Raises ClientError, OSError."""
         if self.process is not None:
-            if (self._directory / node_directory.UNFINISHED_NAME).exists():
-                raise ClientError(f"{self._directory} holds a partly restored state image; repeat the command")
+            layout = self._first.layout
             if not self._has_data():
-                if self._first.layout.role(self._group) is None:
+                if layout.role(self._group) is None:
                     return True
                 self._obtain()
+            if layout.is_mirror:
+                with suppress(OSError):  # the server runs on a full disk too
+                    mirror_nodes.write(self._directory, list(layout.roles))
             if not self.process.keep_running():
                 return False
         if not self._made.peer:
@@ -145,36 +153,70 @@ class GroupKeeper(threading.Thread):
     def _has_data(self) -> bool:
         """A directory that is only prepared for joining has neither a log nor a state."""
         is_used = any((self._directory / name).exists() for name in (WAL_NAME, STATE_NAME))
-        return is_used and (not self._made.peer or node_directory.is_node(self._directory))
+        is_whole = not (self._directory / node_directory.UNFINISHED_NAME).exists()
+        return is_used and is_whole and (not self._made.peer or node_directory.is_node(self._directory))
 
     def _obtain(self) -> None:
         """Found or join the group."""
         layout, data = self._first.confirmed(), self._first.data
         if layout.role(self._group) is None:
             raise ClientError("this node does not belong to it")
-        is_founder = not layout.is_mirror and layout.groups[self._group].founder == layout.incarnation
-        may_found = is_founder and not group_directory.has_started(data, self._group)
-        if not may_found and len(layout.members) == 1:
+        is_new = not group_directory.has_started(data, self._group)
+        is_alone = len(layout.members) == 1
+        if layout.is_mirror and (is_alone or (is_new and self._is_first_to_copy(layout))):
+            self._copy_source()
+        elif (self._directory / node_directory.UNFINISHED_NAME).exists():
+            raise ClientError(f"{self._directory} holds a partly restored state image; repeat the restore, or delete it")
+        elif is_new and not layout.is_mirror and layout.groups[self._group].founder == layout.incarnation:
+            make_directory(self._directory if self._made.peer else self._directory / STATE_NAME, strict=True)
+            if self._made.peer:
+                node_directory.found(self._directory, self._made)
+        elif is_alone:
             restore = command("cluster", "image", "restore", "FILE", "--data", data, "--group", self._group)
-            copy = command("mirror", "create", "--data", data, "--group", self._group)
-            raise ClientError(f"{self._directory} has no data; bring it back, or run: {copy if layout.is_mirror else restore}")
-        if not may_found:
-            self._join(layout)
-        elif self._made.peer:
-            make_directory(self._directory, strict=True)
-            node_directory.found(self._directory, self._made)
+            raise ClientError(f"{self._directory} has no data; bring it back, or run: {restore}")
         else:
-            make_directory(self._directory / STATE_NAME, strict=True)
+            self._join(layout)
+
+    def _is_first_to_copy(self, layout: Layout) -> bool:
+        """Whether this node is the mirror's first voter, and all others run without the group. A machine that has replaced the
+        first voter must join instead."""
+        if min(one.name for one in layout.members if one.voter) != self._made.name:
+            return False
+        others = [one.admin for one in layout.members if one.name != self._made.name]
+        return all(self._answers(at) and not self._answers(shifted(at, FIRST, self._group)) for at in others)
+
+    def _answers(self, address: str) -> bool:
+        try:
+            with closing(client_of(self._made, address)) as node:
+                node.members()
+        except ClientError as error:
+            return bool(error.errno)  # a refusal
+        return True
+
+    def _copy_source(self) -> None:
+        """In a process of its own, because it may take hours."""
+        words = ["mirror", "create", "--data", str(self._first.data), "--group", str(self._group)]
+        _log.info("copying a Raft group of the source", group=self._group)
+        with subprocess.Popen(
+            [sys.executable, "-P", "-m", "keelfs", *words], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
+        ) as child:
+            while child.poll() is None and not self._ending.wait(_HURRY_S):
+                pass
+            child.terminate()
+        if child.returncode:
+            _log.error("this mirror lacks a Raft group of its source; retrying", group=self._group)
+            self._ending.wait(_COPY_AGAIN_S)
+            raise ClientError(f"it could not be copied with: {command(*words)}")
 
     def _join(self, layout: Layout) -> None:
         led = self._led(layout)
+        make_directory(self._directory, strict=True)
         with closing(client_of(self._made, _leader(led).admin)) as leader:
             former = joining.find(led, self._made.name)
             if former is not None and former.incarnation != node_directory.node_id(self._directory):
                 if former.reachable:
                     raise ClientError(f"another server is node {former.name} of this group; stop it")
                 leader.remove_member(former.name)
-            make_directory(self._directory, strict=True)
             joining.add_member(leader, self._directory, self._made)
 
     def _keep_members(self, seen: admin_pb2.MembersReply) -> bool:
@@ -185,13 +227,19 @@ class GroupKeeper(threading.Thread):
         elif layout.role(self._group) and not own.voter:
             if self._first.confirmed().role(self._group):
                 self._own.promote_member(own.name)
-        elif seen.leader == seen.name and group_rules.surplus(layout.nodes(self._group), layout.roles, seen):
-            layout, seen = self._first.confirmed(), self._own.members()
-            if seen.leader == seen.name and (name := group_rules.surplus(layout.nodes(self._group), layout.roles, seen)):
+        elif self._leaving(layout, seen):
+            if name := self._leaving(self._first.confirmed(), self._own.members()):
                 self._own.remove_member(name)
         else:
             return True
         return False
+
+    def _leaving(self, layout: Layout, seen: admin_pb2.MembersReply) -> str:
+        """The member that this node should remove, or ""."""
+        departed = self._departures.due(layout.roles, seen, time.monotonic())
+        return (
+            (departed or group_rules.surplus(layout.nodes(self._group), layout.roles, seen)) if seen.leader == seen.name else ""
+        )
 
     def _leave_if_removed(self, seen: admin_pb2.MembersReply) -> None:
         """A removed node hears nothing more from its group, so it asks."""

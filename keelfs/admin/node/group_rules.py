@@ -3,7 +3,8 @@
 Members
 - A group without `nodes` has the members of the first group, with their roles there. So has a group none of whose `nodes` is a
   member, as in a restored cluster. Otherwise its `nodes` are its voters.
-- A node that has left the cluster is removed when it is unreachable too. `cluster remove` normally does that before.
+- A node that has left the cluster is removed when it has also been unreachable for DEPARTED_S. `cluster remove` normally does
+  that before. The delay is for a first group that was restored, and gets its nodes back one by one.
 - Any other member is removed only when all wanted voters vote and are reachable. So a group never has fewer working voters than
   the operator has asked for, unless it had before.
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 STEADY_S: Final = 10.0
 CHOSEN_S: Final = 900.0
+DEPARTED_S: Final = 3600.0
 _STEADY: Final = RetryPolicy(STEADY_S, CHOSEN_S)
 
 
@@ -37,18 +39,28 @@ def wanted(nodes: Sequence[str], first: Mapping[str, bool]) -> Mapping[str, bool
 
 
 def surplus(nodes: Sequence[str], first: Mapping[str, bool], led: admin_pb2.MembersReply) -> str:
-    """A member to remove now, or "". `led`: the members as the group's leader sees them. A voter that should not vote is
-    removed too, and joins again as a learner."""
+    """A node of the cluster to remove from the group now, or "". `led`: the members as the group's leader sees them. A voter
+    that should not vote is removed too, and joins again as a learner."""
     members = wanted(nodes, first)
     working = {one.name for one in led.members if one.voter and one.reachable and one.lag <= CLOSE}
     is_complete = working >= {*nodes, *(name for name, votes in members.items() if votes)}
     for one in sorted(led.members, key=lambda one: one.name == led.leader):
-        if one.name not in first:
-            if not one.reachable:
-                return one.name
-        elif is_complete and (one.name not in members or one.voter > members[one.name]):
+        if is_complete and one.name in first and (one.name not in members or one.voter > members[one.name]):
             return one.name
     return ""
+
+
+class Departures:
+    """The members of one group that have left the cluster, as its leader sees them. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._since_s: dict[str, float] = {}
+
+    def due(self, first: Mapping[str, bool], reply: admin_pb2.MembersReply, now_s: float) -> str:
+        """One to remove now, or "". Call it every second or so, also while another node leads."""
+        gone = [one.name for one in reply.members if reply.leader == reply.name and one.name not in first and not one.reachable]
+        self._since_s = {name: self._since_s.get(name, now_s) for name in gone}
+        return next((name for name in gone if now_s - self._since_s[name] >= DEPARTED_S), "")
 
 
 def preferred(group: int, reply: admin_pb2.MembersReply) -> str:

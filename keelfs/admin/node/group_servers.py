@@ -19,6 +19,7 @@ from keelfs.base.tasks import cancel_all
 from keelfs.core.cluster import catalog, mirror
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState
+from keelfs.metaserver.store.errors import StoreError
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class GroupServers:
                 if wanted and self._server.leader_state is not None:
                     await asyncio.to_thread(self._create, wanted)
                     wanted = 0
-            except (ClientError, CorruptState, OSError) as error:
+            except (ClientError, CorruptState, StoreError, OSError) as error:
                 if told != (told := str(error)):
                     _log.error("the other Raft groups cannot be started", reason=told)
             await asyncio.sleep(_LOOK_S)

@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import group_rules, joining
+from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import parse_address
@@ -78,7 +79,9 @@ def add(client: AdminClient, nodes: Sequence[str], tell: Callable[[str], None]) 
         if one.draining and not one.volumes and (one.number != FIRST or not nodes):
             return client.set_group(one.number, nodes=nodes).number
     number = max(len(known), FIRST) + 1
-    for member in client.members().members:
+    for member in led(client).members:
+        if member.name in nodes and not member.reachable:  # if the founder never came back, the group would never start
+            raise ClientError(f"node {member.name} is not connected; start it before you give it a new Raft group")
         for address in (member.client, member.admin, member.peer) if member.name in (nodes or [member.name]) else ():
             if address and _listens(there := shifted(address, FIRST, number)):
                 tell(f"warning: Raft group {number} needs {there}, but another program listens there; free that port")
@@ -200,11 +203,44 @@ def _remove(client: AdminClient, name: str, *, force: bool) -> None:
         time.sleep(_POLL_S)
 
 
+def half_moves(client: AdminClient) -> Iterator[str]:
+    """Signs that the groups disagree about a move, as those of a mirror may. Groups that do not answer are left out."""
+    owners: dict[int, int] = {}
+    clients = client.each_group()
+    for one in client.groups(at_leader=True):
+        try:
+            volumes = clients[one.number].own_volumes()
+        except ClientError:
+            continue
+        if len(volumes) < one.volumes:
+            yield f"the catalog lists {one.volumes} volumes in Raft group {one.number}, which has only {len(volumes)}"
+        for volume in volumes:
+            if (other := owners.setdefault(volume.id, one.number)) != one.number:
+                yield f"volume {volume.name} is in the Raft groups {other} and {one.number}"
+
+
 def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
-    """Give the group no new volumes. Raises ClientError."""
-    nodes = record(client, group).nodes
+    """Give the group no new volumes, and move its volumes to the least loaded others. Raises ClientError."""
+    from keelfs.metaserver.groups.original import burden  # imports much of the server
+
+    nodes, failures = record(client, group).nodes, []
     if all(one.draining or one.number == group for one in client.groups(at_leader=True)):
         raise ClientError("no other Raft group takes volumes; add one with `keelfs cluster group add`")
     client.set_group(group, nodes=nodes, draining=True)
-    if left := [one.name for one in client.of_group(group).own_volumes()]:
-        raise ClientError(f"Raft group {group} gets no new volumes, but still has {len(left)}", exit_code=ExitCode.PARTIAL)
+    source = client.of_group(group)
+    for volume in source.own_volumes():
+        try:
+            takers = [one for one in client.groups(at_leader=True) if one.answers and not one.draining]
+            if not takers:
+                raise ClientError("no other Raft group answers")
+            status = client.move_volume(volume.name)
+            is_leaving = status.group == group and status.phase in ("copying", "fenced")  # after an interrupted command
+            target = status.other_group if is_leaving else min(takers, key=burden).number
+            if status.group == group:
+                tell(f"moving volume {volume.name} to Raft group {target}")
+                relocation.move(client, volume.name, target, tell)
+        except ClientError as error:
+            failures.append(f"volume {volume.name}: {error}")
+    if left := len(source.own_volumes()):
+        why = f"Raft group {group} gets no new volumes, but still has {left}; repeat the command"
+        raise ClientError("\n".join([why, *failures]), exit_code=ExitCode.PARTIAL)

@@ -22,7 +22,7 @@ from keelfs.base.forked import Processes
 from keelfs.base.part import WHOLE, Part
 from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import byte_progress, count_progress
-from keelfs.cli.commands.shared_options import ResumeOption
+from keelfs.cli.commands.shared_options import GroupOption, ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import entered, is_path, mount_of
@@ -64,17 +64,26 @@ def volume_of(target: str) -> str:
     return VolumeUrl.parse(entered(mount, Path(target).absolute()).source).volume if mount is not None else ""
 
 
-def _check_node(data: Path, options: FsckOptions) -> Findings:
+def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings:
     from keelfs.admin.fsck.run import run
     from keelfs.admin.fsck.source import StoppedNode
+    from keelfs.admin.node import group_directory
 
-    with contextlib.closing(StoppedNode(data)) as node:
-        return run(node, options, byte_progress, say)
+    def check(directory: Path) -> Findings:
+        with contextlib.closing(StoppedNode(directory)) as node:
+            return run(node, options, byte_progress, say)
+
+    found, *others = [check(directory) for _, directory in sorted(group_directory.chosen(data, group).items())]
+    for other in others:
+        found.extend(other)
+    return found
 
 
-def _check_cluster(target: str, admin_at: str, resume: Path | None, options: FsckOptions) -> Findings:
+def _check_cluster(target: str, admin_at: str, only: int | None, resume: Path | None, options: FsckOptions) -> Findings:
     """Check the volume's Raft group, or one group after the other."""
     with asked(target, admin_at) as client:
+        if only is not None:
+            return _check_group(client.of_group(only), target, resume, options)
         groups = client.each_group()
         if len(groups) == 1:
             return _check_group(client, target, resume, options)
@@ -123,6 +132,7 @@ def fsck(
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
     processes: Annotated[int, typer.Option(min=0, help="How many work at once. 0: one for each core, up to 8.")] = 0,
     resume: ResumeOption = None,
+    group: GroupOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
@@ -136,7 +146,7 @@ def fsck(
         keys = settings().key_source()
         volume, workers = "" if data else volume_of(target), Processes(processes, count_progress)
         options = FsckOptions(volume, not metadata_only, deep, cache, repair, repair and yes, keys, workers, _part(part, deep))
-        found = _check_cluster(target, admin_at, resume, options) if data is None else _check_node(data, options)
+        found = _check_cluster(target, admin_at, group, resume, options) if data is None else _check_node(data, group, options)
         if as_json:
             emit_json(found.describe())
         else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -20,17 +20,17 @@ from keelfs.base.quantity import parse_size
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
-from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
+from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_of
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
+from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from keelfs.admin.node.node_settings import NodeSettings
     from keelfs.admin_client import AdminClient
-    from keelfs.protos import changelog_pb2
 
 LOST_SHOWN = 20
 AdoptOption = Annotated[
@@ -56,16 +56,6 @@ ReportOption = Annotated[
 ]
 
 
-def _settings_of(data: Path, at: NodeAddresses, access: NodeAccess, source: tuple[str, ...] = ()) -> NodeSettings:
-    """The settings that were given, or else those in the directory. Raises ClientError."""
-    from keelfs.admin.node import node_settings
-
-    known = settings_given(at, access, source) if at.name or at.client else node_settings.read(data)
-    if known is None:
-        raise ClientError(f"{data} has no node.json; give --name and --listen", exit_code=ExitCode.USAGE)
-    return known
-
-
 def _source_of(data: Path) -> str:
     """The administration addresses of the source of the mirror in this directory. Raises ClientError."""
     from keelfs.admin.node import node_directory
@@ -89,15 +79,21 @@ def create(
         str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
     ] = "",
     replace: Annotated[bool, typer.Option("--replace", help="Rebuild an existing mirror. Its old directory is kept.")] = False,
+    group: Annotated[int, typer.Option(hidden=True)] = 0,  # for servers: copy a Raft group that the source has added
     access: Group[NodeAccess],
 ) -> None:
     """Create a mirror. An empty directory becomes its first node, with a copy of the source's metadata."""
     from keelfs.admin.mirror import mirroring
     from keelfs.admin.stores import mirror_store
 
+    if group:
+        made = settings_of(data, at, access)
+        with asked_as(made, "", made.told_admin) as here:
+            mirroring.add_group(here, data, made, group, partial(asked_as, made, ""), byte_progress)
+        return
     if not replace and not (at.name and at.client and (source or source_admin)):
         raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
-    made = _settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
+    made = settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
     from_there = source_admin or ("" if source else _source_of(data))
     with asked_as(made, source, from_there) as client:
         own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None
@@ -146,18 +142,35 @@ def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
 
 def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show how far a mirror is behind its source. Elsewhere: which cluster owns the data."""
+    from keelfs.admin.mirror import mirrored_groups
+
     with asked(server, admin_at) as client:
-        reply = client.mirror_status()
+        found = mirrored_groups.standings(client)
+    replies = {
+        group: changelog_pb2.MirrorStatusReply(trouble=str(one)) if isinstance(one, ClientError) else one
+        for group, one in found.items()
+    }
     if as_json:
-        emit_json(describe(reply))
-    elif not reply.mirrors:
-        emit_fields(_owner_fields(reply))
+        each = [{"group": group, "answers": one is found[group], **describe(one)} for group, one in replies.items()]
+        emit_json(describe(replies[1]) | ({"groups": each} if len(each) > 1 else {}))
+    else:
+        for group, one in replies.items():
+            if one is found[group]:
+                _show_status(one, [("Raft group", group)] if len(found) > 1 else [])
+    if gaps := list(mirrored_groups.gaps(found)):
+        raise ClientError("\n".join([*gaps, "The logs of the nodes say why"]), exit_code=ExitCode.PARTIAL)
+
+
+def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str, object]]) -> None:
+    if not reply.mirrors:
+        emit_fields(heading + _owner_fields(reply))
     else:
         behind = (
             f"{max(reply.source_index - reply.index, 0)} log entries, {reply.lag_ms / 1000:g} s" if reply.source_index else "?"
         )
         emit_fields(
             (
+                *heading,
                 ("mirrors", f"{reply.source} (cluster {reply.source_cluster})"),
                 *((("through", f"{reply.through}, a mirror of it"),) if reply.through else ()),
                 *((("has", f"only {', '.join(reply.volumes)}"),) if reply.volumes else ()),
@@ -197,12 +210,14 @@ def set_store(
     admin_at: AdminOption = "",
 ) -> None:
     """Set, replace or remove the mirror's own object store."""
+    from keelfs.admin.mirror import mirroring
     from keelfs.admin.stores import mirror_store
 
     with asked(server, admin_at) as client:
         if not client.mirror_status().mirrors:
             raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
         if store != "none":
+            mirroring.require_whole(bool(client.groups()))
             mirror_store.claim(store, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
         client.set_mirror_store("" if store == "none" else store, mirror_store.choose(client, only or ()))
     say(
@@ -252,9 +267,10 @@ def describe_mirror(one: changelog_pb2.KnownMirror) -> dict[str, Any]:
 def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the mirrors of a cluster."""
     with asked(server, admin_at) as client:
-        found, standing = client.mirrors(), client.mirror_status()
+        clients, standing = client.each_group(), client.mirror_status()
+        found = [({"group": group} if len(clients) > 1 else {}, one) for group in clients for one in clients[group].mirrors()]
     if as_json:
-        emit_json([describe_mirror(one) for one in found])
+        emit_json([place | describe_mirror(one) for place, one in found])
     elif standing.mirrors:
         say(f"this cluster is a mirror; ask its source, {standing.source}, which knows all mirrors")
     elif not found:
@@ -262,9 +278,10 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
     else:
         emit_table(
             "",
-            ("mirror", "at", "has index", "behind", "heard", "deleted data"),
+            (*found[0][0], "mirror", "at", "has index", "behind", "heard", "deleted data"),
             (
                 (
+                    *place.values(),
                     one.cluster[:8],
                     f"{one.source}\nthrough {one.through}" if one.through else one.source,
                     one.index,
@@ -272,7 +289,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
                     f"{one.silent_ms / 1000:.0f} s ago" if one.heard else "not by this leader",
                     "not kept, behind for too long" if one.lapsed else "kept",
                 )
-                for one in found
+                for place, one in found
             ),
         )
 
@@ -285,8 +302,10 @@ def forget(
     admin_at: AdminOption = "",
 ) -> None:
     """Stop keeping deleted data for a mirror that no longer exists."""
+    from keelfs.admin.mirror import mirrored_groups
+
     with asked(server, admin_at) as client:
-        say(f"deleted data is no longer kept for mirror {client.forget_mirror(mirror)}")
+        say(f"deleted data is no longer kept for mirror {', '.join(mirrored_groups.forget(client, mirror))}")
 
 
 def promote(
@@ -299,12 +318,19 @@ def promote(
     as_json: JsonOption = False,
 ) -> None:
     """Let a mirror replace its source. A running source stops accepting writes first, so that nothing is lost."""
+    from keelfs.admin.mirror import mirrored_groups
+
     with asked(server, admin_at) as client:
-        reply = client.mirror_status()
+        found = mirrored_groups.standings(client)
+        answers = {group: one for group, one in found.items() if not isinstance(one, ClientError)}
+        reply = max(answers.values(), key=lambda one: (one.mirrors, bool(one.trouble), one.source_index - one.index))
+        if reply.mirrors and (reply.trouble or force):
+            mirrored_groups.check_moves(client, force=force)
         if (reply.mirrors or (reply.replaced_by and force)) and not yes:
             confirm(_question(reply, force=force))
-        done = client.promote_mirror(force=force)
-        _claim_objects(client, force=force)
+        done = mirrored_groups.promote(client, found, force=force)
+        for group in answers:
+            _claim_objects(client.of_group(group), force=force)
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
         return
@@ -322,7 +348,7 @@ def _claim_objects(client: AdminClient, *, force: bool) -> None:
     new mounts."""
     from keelfs.admin.stores.store_owner import Effort, claim_at
 
-    for volume in client.volumes():
+    for volume in client.own_volumes():
         if not volume.destroyed and not volume.loading:
             try:
                 claim_at(client, volume, Effort.FORCED if force else Effort.ASKED)
@@ -356,12 +382,16 @@ def follow(
     admin_at: AdminOption = "",
 ) -> None:
     """Let a mirror follow the cluster that has replaced its source."""
-    from keelfs.config.target import server_admin_addresses
+    from keelfs.admin.mirror import mirrored_groups
+    from keelfs.admin.node import groups
 
     addresses = ",".join(server_admin_addresses(source, source_admin))
     with asked(server, admin_at) as client:
-        index = client.turn_mirror(addresses)
-    say(f"the mirror follows {addresses}, from index {index}")
+        clients = client.each_group()
+        for group, one in clients.items():
+            there = mirrored_groups.in_group(addresses, group)
+            with groups.named(group, clients):
+                say(f"the mirror follows {there}, from index {one.turn_mirror(there)}")
 
 
 def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
@@ -370,27 +400,26 @@ def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonO
         _tell_lost(client, None, as_json=as_json)
 
 
-def _tell_lost(client: AdminClient, report: Path | None, *, as_json: bool = False) -> int:
-    """Print each lost change, or write all to a file, and return their number. Raises ClientError."""
+def _tell_lost(client: AdminClient, report: Path | None, *, as_json: bool = False) -> None:
+    """Print each lost change, or write all to a file. Raises ClientError."""
     from keelfs.admin.mirror import lost_changes
+    from keelfs.admin.node import groups
 
-    standing = lost_changes.require_replaced(client)
-    unknown = lost_changes.unknown_after(client, standing)
-    if unknown:
-        say(f"changes after index {standing.replaced_at} up to {unknown} are not listed: they are no longer in the changelog")
-    count = 0
-    file = open(report, "w", encoding="utf-8") if report is not None else None  # noqa: SIM115 - there may be none
-    try:
-        for change in lost_changes.find(client, standing):
-            count += 1
-            text = json.dumps(change.as_json()) if as_json or file is not None else watch.line(change)
-            print(text, file=file)
-    finally:
-        if file is not None:
-            file.close()
-    if not as_json:
-        say(f"the new owner, {standing.replaced_by}, lacks {count} changes made after index {standing.replaced_at}")
-    return count
+    clients, standings = client.each_group(), {}
+    for group, one in clients.items():
+        with groups.named(group, clients):
+            standings[group] = lost_changes.require_replaced(one)
+    with open(report, "w", encoding="utf-8") if report is not None else nullcontext() as file:
+        for group, standing in standings.items():
+            after = f"after index {standing.replaced_at}"
+            if unknown := lost_changes.unknown_after(clients[group], standing):
+                say(f"changes {after} up to {unknown} are not listed: they are no longer in the changelog")
+            count = 0
+            for change in lost_changes.find(clients[group], standing):
+                count += 1
+                print(json.dumps(change.as_json()) if as_json or file is not None else watch.line(change), file=file)
+            if not as_json:
+                say(f"the new owner, {standing.replaced_by}, lacks {count} changes made {after}")
 
 
 def demote(
@@ -403,7 +432,7 @@ def demote(
     """Turn a replaced source into a mirror of the new owner. Its server must run; the command stops it."""
     from keelfs.admin.mirror import lost_changes, mirroring
 
-    made = _settings_of(data, at, access)
+    made = settings_of(data, at, access)
     with asked_as(made, "", made.told_admin) as client:
         standing = lost_changes.require_replaced(client)
         owner = standing.replaced_by

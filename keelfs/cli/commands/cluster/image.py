@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -11,28 +12,49 @@ from keelfs.admin_client import asked
 from keelfs.base.console import command, emit_fields, emit_json, say, size_text, time_text
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
-from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, settings_given
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, settings_of
+from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
 
-FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="State image file.")]
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="State image file; a directory for several Raft groups.")]
+
+_SHOWN: Final[dict[str, Callable[[Any], tuple[str, str]]]] = {
+    "created_ns": lambda value: ("created", time_text(value)),
+    "size": lambda value: ("size", size_text(value)),
+    "members": lambda value: ("members", ", ".join(member["name"] for member in value)),
+}
 
 
 def save(
     file: FileArgument,
     server: ServerArgument = "",
     force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    group: GroupOption = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Save the metadata of all volumes to a file. The cluster may be in use."""
+    from keelfs.admin.node import group_images, groups
     from keelfs.admin.node.image_download import download
 
     with asked(server, admin_at) as client:
-        saved = download(client.save_image(), file, replace=force, progress=byte_progress)
+        only, *others = groups.chosen(client, group).values()
+        if others:
+            saved = group_images.save(client, file, replace=force, progress=byte_progress)
+            images = {path: saved[number] for number, path in group_images.files(file).items()}
+        else:
+            images = {file: download(only.save_image(), file, replace=force, progress=byte_progress)}
+    found = [
+        {"file": str(path), "index": one.index, "size": one.size, "checksum": one.checksum} for path, one in images.items()
+    ]
+    _emit(found, as_json=as_json, as_list=bool(others))
+
+
+def _emit(images: list[dict[str, Any]], *, as_json: bool, as_list: bool) -> None:
     if as_json:
-        emit_json({"file": str(file), "index": saved.index, "size": saved.size, "checksum": saved.checksum})
-    else:
-        emit_fields((("file", file), ("index", saved.index), ("size", size_text(saved.size)), ("checksum", saved.checksum)))
+        emit_json(images if as_list else images[0])
+        return
+    for facts in images:
+        emit_fields(_SHOWN[key](value) if key in _SHOWN else (key, value) for key, value in facts.items())
 
 
 def describe(file: Path) -> dict[str, Any]:
@@ -60,28 +82,34 @@ def describe(file: Path) -> dict[str, Any]:
 
 def show(file: FileArgument, as_json: JsonOption = False) -> None:
     """Check a state image file and describe it."""
-    facts = describe(file)
-    if as_json:
-        emit_json(facts)
-        return
-    shown = {
-        "created_ns": ("created", time_text(facts["created_ns"])),
-        "size": ("size", size_text(facts["size"])),
-        "members": ("members", ", ".join(member["name"] for member in facts["members"])),
-    }
-    emit_fields(shown.get(key, (key, value)) for key, value in facts.items())
+    from keelfs.admin.node import group_images
+
+    images = group_images.files(file).values() if file.is_dir() else ()
+    _emit([describe(one) for one in images or [file]], as_json=as_json, as_list=bool(images))
 
 
-def restore(file: FileArgument, data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess]) -> None:
+def restore(
+    file: FileArgument,
+    data: DataOption,
+    at: Group[NodeAddresses] = NO_NODE,
+    *,
+    group: GroupOption = None,
+    access: Group[NodeAccess],
+) -> None:
     """Create a cluster from a state image. An empty directory becomes its first node."""
-    from keelfs.admin.node import node_directory
+    from keelfs.admin.node import group_images
 
-    made = settings_given(at, access)
-    size = file.stat().st_size if file.is_file() else 0
+    made = settings_of(data, at, access)
+    images = group_images.files(file) if file.is_dir() else {group: file}
+    size = sum(path.stat().st_size for number, path in images.items() if group in (None, number) and path.is_file())
     with byte_progress("restoring", size) as advance:
-        header = node_directory.restore(file, data, made, lambda count: advance(count, size))
+        if group is None:
+            header = group_images.restore(file, data, made, lambda count: advance(count, size))
+        else:
+            header = group_images.restore_group(file, data, made, group, lambda count: advance(count, size))
+    what = "cluster" if group is None else f"Raft group {group}"
     say(
-        f"{data} is node {at.name}, the first of a new cluster with everything up to index {header.index}; start it with: "
+        f"{data} is node {made.name}, the first of a new {what} with everything up to index {header.index}; start it with: "
         f"{command('server', '--data', data)}"
     )
     say("file data was not checked: data that was deleted, overwritten or compacted after the state image may be gone (EIO)")

@@ -141,6 +141,16 @@ def settings_given(at: NodeAddresses, access: NodeAccess, cluster: tuple[str, ..
     return made
 
 
+def settings_of(data: Path, at: NodeAddresses, access: NodeAccess, source: tuple[str, ...] = ()) -> NodeSettings:
+    """The settings that were given, or else those in the directory. Raises ClientError."""
+    from keelfs.admin.node import node_settings
+
+    known = settings_given(at, access, source) if at.name or at.client else node_settings.read(data)
+    if known is None:
+        raise ClientError(f"{data} has no node.json; give --name and --listen", exit_code=ExitCode.USAGE)
+    return known
+
+
 def _require_certificate(path: Path, name: str) -> None:
     """Check that the node's certificate is in the directory of --certs. Raises ClientError."""
     try:
