@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from keelfs.core import machine, reads
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import mirror, moves
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
 from keelfs.metaserver.admin.call import Call
@@ -105,6 +105,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if request.once or request.now or request.path:
             await self._reported(request.volume, call)
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
+        await self._require_own_position(request, wanted.volume, log)
         describer = Describer(self._txn, log.history, Paths(self._txn, log.history, call.entries_max), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
@@ -133,6 +134,16 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             yield self._changes(found, after, digest)
             if until is not None and after >= until:
                 return
+
+    async def _require_own_position(self, request: changelog_pb2.WatchRequest, volume: int, log: Changelog) -> None:
+        """Refuse a position that is from before the volume came from another Raft group, as far as its index shows that."""
+        since = moves.find(self._txn, volume).since
+        if request.now or not since or mirror.find(self._txn) is not None:  # a mirror has indexes of its own
+            return
+        await self._current()
+        if request.after > log.last.index or (request.after < since and not request.once):
+            why = f"the volume has moved to this Raft group at position {since}, and the other group's positions are not valid"
+            raise AdminError(errno.ERANGE, "moved", f"{why}; compare the tree itself, and watch without a position")
 
     def _log(self) -> Changelog:
         if self._changelog is None:

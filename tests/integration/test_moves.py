@@ -181,8 +181,9 @@ def _move(cluster: Cluster, group: int) -> tuple[object, ...]:
 
 @pytest.mark.soak
 def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_cannot(home: Path) -> None:
-    with Cluster(home, groups=3) as cluster, cluster.admin() as client:
+    with Cluster(home, groups=3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1)
+        client = stack.enter_context(cluster.admin())
         mount, target = cluster.mount("mnt"), wait_for(lambda: cluster.group_pid("n1", 2))
         assert "there is no Raft group 9" in cluster.keelfs(*_move(cluster, 9), check=False).stderr
         with pytest.raises(ClientError, match="upgrade `keelfs`"):
@@ -203,8 +204,9 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
 
 @pytest.mark.soak
 def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
-    with Cluster(home, groups=2) as cluster, cluster.admin() as client:
+    with Cluster(home, groups=2) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1, "--trash-days", 1)
+        client = stack.enter_context(cluster.admin())
         mount, data = cluster.mount("mnt"), os.urandom(1 << 20)
         (mount / "file").write_bytes(data)
         (mount / "removed").write_bytes(data)
@@ -217,11 +219,14 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         move(cluster, 2)
         with pytest.raises(ClientError, match="has moved to another Raft group"):
             list(changes)
+        assert "positions are not valid" in cluster.keelfs("watch", cluster.url, "--after", 1, check=False).stderr
+        (mount / "new").mkdir()
+        assert f"{VOLUME}:/new" in cluster.keelfs("watch", cluster.url, "--history").stdout
 
         assert "removed" in cluster.keelfs("trash", "list", cluster.url).stdout
-        cluster.keelfs("trash", "restore", mount / "removed")
+        cluster.keelfs("trash", "restore", mount, "removed")
         assert (mount / "removed").read_bytes() == data
-        for words in (("volume", "backup", "run"), ("compact",), ("volume", "claim"), ("fsck",)):
+        for words in (("volume", "backup", "run"), ("compact",), ("volume", "claim"), ("fsck",), ("quota", "check")):
             cluster.keelfs(*words, cluster.url)
         # The store's record now has the addresses of group 2, and still the id of group 1.
         adopted = cluster.keelfs("volume", "load", home / "dump", cluster.url_of("thief"), "--adopt", check=False)
@@ -236,6 +241,8 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         cluster.keelfs("volume", "set", cluster.url, "--store", f"file://{home}/new")
         cluster.keelfs("fsck", cluster.url, "--deep")
         cluster.unmount("mnt")
+        cluster.keelfs("volume", "key", "create", home / "new.key")
+        cluster.keelfs("volume", "key", "enable", cluster.url, "--key-file", home / "new.key")
         cluster.keelfs("volume", "destroy", cluster.url, "--yes", "--force")
         with pytest.raises(ClientError) as gone:
             client.volume(VOLUME)

@@ -34,7 +34,13 @@ class Recount:
 
 def recount(client: AdminClient, progress: Progress = silent) -> Recount:
     """Recount all accounts of a cluster. `progress` counts bytes. Raises ClientError."""
+    found = [_recount_group(group, progress) for group in client.each_group().values()]
+    return Recount(found[0].index, sum(one.accounts for one in found), tuple([text for one in found for text in one.wrong]))
+
+
+def _recount_group(client: AdminClient, progress: Progress) -> Recount:
     with LiveCluster(client, admin).view(progress) as view:
+        view.require_whole()
         state = State(view.txn, TemporaryFiles(Processes()))
         found = [*accounts.check(state), *(one for one in volumes.check(state) if one.number == _LEDGERS)]
         count = sum(state.count[prefix] for prefix in (keys.TREE, keys.OWNER, keys.LEDGER))

@@ -29,7 +29,7 @@ from keelfs.base.part import WHOLE, Part
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.client.data.keyring import Keyring
 from keelfs.core import keys, reads
-from keelfs.core.cluster import mirror, moves
+from keelfs.core.cluster import mirror
 from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.invariants import GROUPS, State, Violation
@@ -65,8 +65,7 @@ def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[
     findings = Findings()
     for attempt in range(TRIES):
         with source.view(progress) as view:
-            if moves.incomplete(view.txn):
-                raise ClientError("a volume is moving to or from this Raft group; check it when `keelfs volume move` has ended")
+            view.require_whole()
             state = State(view.txn, TemporaryFiles(options.processes))
             found = _look(view, state, options, findings, first=not attempt)
             if not (options.carry_out and found.changes):

@@ -64,6 +64,11 @@ class View(NamedTuple):
     txn: ReadTxn
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
 
+    def require_whole(self) -> None:
+        """Raise ClientError if a move has left only a part of a volume here, which would look like damage."""
+        if moves.incomplete(self.txn):
+            raise ClientError("a volume is moving to or from this Raft group; check it when `keelfs volume move` has ended")
+
 
 class Source(Protocol):
     #: The state holds everything acknowledged, so the store can be compared with it.

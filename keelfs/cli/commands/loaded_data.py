@@ -26,8 +26,8 @@ def require_data(url: str, admin_at: str) -> None:
 
     try:
         with asked(url, admin_at) as client:
-            source = LiveCluster(client, partial(admin, target=url))
-            found = run(source, FsckOptions(VolumeUrl.parse(url).volume), byte_progress, say)
+            name = VolumeUrl.parse(url).volume
+            found = run(LiveCluster(client.of_volume(name), partial(admin, target=url)), FsckOptions(name), byte_progress, say)
     except ClientError as error:
         found = Findings(trouble=[str(error)])
     report(found, url)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
@@ -14,7 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import emit_fields, emit_json, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
@@ -84,6 +85,12 @@ def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     )
 
 
+def _has_groups(server: str, admin_at: str) -> bool:
+    with contextlib.suppress(ClientError), asked(server, admin_at) as client:  # the reader reports it
+        return bool(client.groups())
+    return False
+
+
 def watch(
     target: Annotated[
         str,
@@ -122,6 +129,8 @@ def watch(
         url = target_url(target)
         server, volume, path = str(url), url.volume, url.subdir
     reader = client_of(server, admin_at, target)
+    if not volume and _has_groups(server, admin_at):
+        say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")
     with Changes(reader, volume=volume, path=path, after=begin, done=not everything, once=history) as changes:
         attached = junction.below(reader, volume, path, cross=cross) if volume else []
         junction.say_stops("the watch", [] if cross else attached)

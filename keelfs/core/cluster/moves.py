@@ -46,7 +46,8 @@ class Ticket(NamedTuple):
 class Move:
     """`group`: the other side of the last move. `batches`: how many the target has. `aborted`: the groups that may still have
     keys of an aborted move, each with the ticket that discards them; `why`: the reason of the last abort. `owner`: the cluster
-    id under which the volume owns its objects, as long as it is in the Raft cluster `owner_in`."""
+    id under which the volume owns its objects, as long as it is in the Raft cluster `owner_in`. `since`: the log index at
+    which it arrived here."""
 
     phase: Phase = Phase.HERE
     moves: int = 0
@@ -55,6 +56,7 @@ class Move:
     batches: int = 0
     aborted: tuple[tuple[int, int, int], ...] = ()
     why: str = ""
+    since: int = 0
     owner: str = ""
     owner_in: str = ""
 
@@ -92,7 +94,7 @@ def decode(value: bytes) -> Move:
         if value[:1] != codec.MARK:
             raise ValueError("unknown format")
         move = Move(Phase(value[1]), **json.loads(value[2:]))
-        numbers = [*move.ticket, move.group, move.batches, *[number for one in move.aborted for number in one]]
+        numbers = [*move.ticket, move.group, move.batches, move.since, *[number for one in move.aborted for number in one]]
         if any(type(one) is not int for one in numbers) or {*map(type, (move.why, move.owner, move.owner_in))} != {str}:
             raise TypeError("a field has the wrong type")
         return replace(move, aborted=tuple([(group, moves, attempt) for group, moves, attempt in move.aborted]))

@@ -45,7 +45,7 @@ class Receive(enum.IntEnum):
     DISCARD = 5
 
 
-def apply(txn: WriteTxn, _ctx: Context, op: ReceiveVolume) -> Result:
+def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
     if op.step not in _STEPS or not volumes.CLUSTER < op.volume < volumes.NEW:
         raise FsError(errno.EINVAL, f"step {op.step} of a move of volume {op.volume}")
     if (fence := succession.fence(txn)) is not None:
@@ -58,10 +58,12 @@ def apply(txn: WriteTxn, _ctx: Context, op: ReceiveVolume) -> Result:
         after, has_more = _STEPS[op.step](buffer, op, before)
     except CorruptState as damage:  # a quarantine of a volume that is away could never end
         raise FsError(errno.EINVAL, f"the keys of the move are invalid: {damage}") from damage
+    if has_thawed := before.is_frozen != after.is_frozen:
+        after = replace(after, since=succession.log_index(txn, ctx))
     if after != before:
         moves.store(buffer, op.volume, after)
     buffer.commit()
-    return Result(first=int(before.is_frozen != after.is_frozen), count=int(has_more))
+    return Result(first=int(has_thawed), count=int(has_more))
 
 
 def raise_numbers(txn: WriteTxn, ctx: Context, op: RaiseNumbers) -> Result:
