@@ -47,6 +47,10 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     one.add_argument("--seed", type=int, default=usual.seed, help="of the faults and of what programs do")
     one.add_argument("--seconds", type=float, default=usual.seconds, help="how long programs work")
     one.add_argument("--nodes", type=int, choices=(1, 3, 5), default=usual.nodes)
+    one.add_argument(
+        "--groups", type=int, choices=range(1, 9), default=usual.groups, help="Raft groups; default: 1, or 3 if more are needed"
+    )
+    one.add_argument("--attached", default="", metavar="NAME", help="work below a junction, in a volume of this name")
     one.add_argument("--clients", type=int, default=usual.clients, help="mounts; default: 2, for coherence 3 or 4")
     one.add_argument(
         "--mounts-at", choices=(ALL_NODES, CROWD, LEADER), default=usual.mounts_at, help="which nodes serve the mounts"

@@ -11,20 +11,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import os
 import signal
 import subprocess
+import sys
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
 
 from jepsen import membership
 from jepsen.clock import Clock
 from jepsen.disk import Disk
 from jepsen.errors import HarnessError
-from jepsen.founding import PATIENCE_S, found_cluster, make_certificates
+from jepsen.founding import PATIENCE_S, add_groups, found_cluster, make_certificates
 from jepsen.group import BLOCK_BYTES, Group
 from jepsen.mirror import Mirror
+from jepsen.node import Node, held_down
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import cluster_view, state_comparison
@@ -37,10 +40,13 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.metaserver.groups.addresses import shifted
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import make_client
 
 if TYPE_CHECKING:
+    import random
     from collections.abc import Callable, Iterable, Sequence
     from pathlib import Path
     from types import TracebackType
@@ -52,7 +58,16 @@ if TYPE_CHECKING:
 
 PORTS: Final = (7420, 7421, 7422)  # clients, administration, other nodes
 STORE: Final = "store"  # a host
+AT_REST: Final = "here"  # the phase of a volume that does not move
 _LOOK_S: Final = 0.1
+
+
+class Placed(NamedTuple):
+    """A volume, the Raft group in which it begins, and its path from the root of a mount."""
+
+    name: str
+    group: int
+    path: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +84,8 @@ class Hosts:
     subdir: str = ""  # each mount has a name of its own, with a grant for only this directory
     caches: tuple[str, ...] = ()  # with these, the mounts form a cache group
     trash_days: int = 0
+    raft_groups: int = 1
+    volumes: tuple[Placed, ...] = (Placed(VOLUME, FIRST, ""),)  # each is attached in the one before it
 
 
 T = TypeVar("T")
@@ -97,6 +114,9 @@ class Cluster:
         self.home = home
         self.lab = lab
         self.spare = hosts.spare
+        self.raft_groups = range(FIRST, hosts.raft_groups + 1)
+        self.volumes = [one.name for one in hosts.volumes]
+        self._placed = hosts.volumes
         self._subdir = hosts.subdir
         self._trash_days = hosts.trash_days
         self._module = tuple(module)
@@ -139,7 +159,9 @@ class Cluster:
         return {node.pid for node in self.nodes.values() if node.runs}
 
     def _server(self, name: str) -> Program:
-        module = self._module
+        module, log, prefix = self._module, self.home / f"{name}.log", self.lab.prefix(name)
+        if len(self.raft_groups) > 1:
+            module = ("-m", "jepsen.node", str(self.home), *module[1:])
         if name in self.clocks:
             module = ("-m", "jepsen.clock", str(self.home / f"{name}.clock"), *module[1:])
         words = [
@@ -153,7 +175,9 @@ class Cluster:
             "--delete-delay",
             "0s",
         ]
-        return Program(words, self.home / f"{name}.log", prefix=self.lab.prefix(name), module=module)
+        if len(self.raft_groups) > 1:
+            return Node(words, log, prefix=prefix, module=module, namespace=self.lab.file(name))
+        return Program(words, log, prefix=prefix, module=module)
 
     def _mount(self, client: str, consistency: str, node: str) -> Program:
         """`consistency`: of a mount at the mirror; "" for one at the cluster itself."""
@@ -184,9 +208,12 @@ class Cluster:
         for disk in self.disks.values():
             disk.make()
         found_cluster(self.plan, self.nodes, self.connect)
-        with self.connect(self.plan.nodes[0].admin) as leader:
-            settings = self._start_store() | {"trash_days": self._trash_days}
-            create_volume(leader, VOLUME, settings | ({"block_bytes": BLOCK_BYTES} if self.group else {}))
+        add_groups(self.admin, len(self.raft_groups))
+        settings = self._start_store() | {"trash_days": self._trash_days} | ({"block_bytes": BLOCK_BYTES} if self.group else {})
+        for one in self._placed:
+            create_volume(self.admin, one.name, settings, group=one.group if len(self.raft_groups) > 1 else 0)
+        for outer, inner in itertools.pairwise(self._placed):
+            self.admin.set_junction(outer.name, os.fsencode(os.path.relpath(inner.path, outer.path or ".")), inner.name)
         if self._subdir:
             self._grant_subdir()
         for other in (self.mirror, self.group):
@@ -223,25 +250,48 @@ class Cluster:
             self._clients[address] = AdminClient(address, timeout_s=5, tls=self.plan.client_tls)
         return contextlib.nullcontext(self._clients[address])
 
-    def view(self) -> ClusterView:
-        """What every node says. Raises ClientError when none answers."""
-        return cluster_view.look([self._places[name].admin for name in self.nodes], self.connect)
+    def _admin_address(self, name: str, group: int) -> str:
+        return shifted(self._places[name].admin, FIRST, group)
 
-    def leader(self) -> str:
+    def view(self, group: int = FIRST) -> ClusterView:
+        """What every node says of a Raft group. Raises ClientError when none answers."""
+        return cluster_view.look([self._admin_address(name, group) for name in self.nodes], self.connect)
+
+    def leader(self, group: int = FIRST) -> str:
         """Who leads; "" while nobody does, or nobody answers."""
         try:
-            return self.view().leader
+            return self.view(group).leader
         except ClientError:
             return ""
 
-    def await_leader(self) -> str:
+    def await_leader(self, group: int = FIRST) -> str:
         """By asking until somebody leads. Raises ClusterError."""
-        return wait_for(self.leader, "a leader")
+        return wait_for(lambda: self.leader(group), f"a leader of Raft group {group}")
+
+    def some_raft_group(self, rng: random.Random) -> int:
+        """Mostly one that has a volume."""
+        if len(self.raft_groups) == 1:
+            return FIRST
+        volume, other, is_any = rng.choice(self.volumes), rng.choice(self.raft_groups), rng.random() < 0.3
+        return other if is_any else self._group_of(volume) or other
+
+    def _group_of(self, volume: str, *, at_rest: bool = False) -> int:
+        """0 if its group does not answer, or, with `at_rest`, while it moves."""
+        if len(self.raft_groups) == 1:
+            return FIRST
+        with contextlib.suppress(ClientError):
+            status = self.admin.move_volume(volume)
+            return 0 if at_rest and status.phase != AT_REST else status.group
+        return 0
+
+    def await_rest(self, volume: str) -> int:
+        """The volume's Raft group, when no move of it is under way. Raises ClusterError."""
+        return wait_for(lambda: self._group_of(volume, at_rest=True), f"the end of the move of {volume}")
 
     def proxied(self) -> dict[str, str]:
         """The proxy of each mount that is at one, as the leader says; empty if no leader answers."""
-        if leader := self.leader():
-            with contextlib.suppress(ClientError), self.connect(self._places[leader].admin) as admin:
+        if (group := self._group_of(self.volumes[-1])) and (leader := self.leader(group)):
+            with contextlib.suppress(ClientError), self.connect(self._admin_address(leader, group)) as admin:
                 at = [one for one in admin.status().sessions if one.proxy]
                 return {name: one.proxy for one in at for name in self.mounts if f"{self.mountpoint(name)} " in one.client}
         return {}
@@ -254,9 +304,13 @@ class Cluster:
         if self.store is not None:
             self.store.trouble("")
         were_full = self._mend_disks()
+        for group in self.raft_groups:
+            held_down(self.home, group).unlink(missing_ok=True)
         for program in (*self.nodes.values(), *self.mounts.values()):
             program.tell(signal.SIGCONT)
         self.start_nodes([name for name, program in self.nodes.items() if not program.runs])
+        for group in self.raft_groups[1:]:
+            wait_for(functools.partial(self._all_answer, group), f"the servers of Raft group {group}")
         membership.restore(self)
         if self.mirror is not None:
             self.mirror.program.tell(signal.SIGCONT)
@@ -269,6 +323,12 @@ class Cluster:
         for client, program in self.mounts.items():
             if not program.runs:
                 self.remount(client)
+
+    def _all_answer(self, group: int) -> bool:
+        try:
+            return self.nodes.keys() <= {node.name for node in self.view(group).nodes if node.answers}
+        except ClientError:
+            return False
 
     def _mend_disks(self) -> bool:
         """There is room, and what has failed was checked, which needs its node to be down. Whether one was full."""
@@ -305,26 +365,38 @@ class Cluster:
 
         def well() -> bool:
             try:
-                return cluster_view.judge(self.view()).level is Level.OK
+                return all(cluster_view.judge(self.view(group)).level is Level.OK for group in self.raft_groups)
             except ClientError:
                 return False
 
         wait_for(well, "a healthy cluster", PATIENCE_S)
 
-    def compare(self) -> Comparison:
+    def compare(self, group: int = FIRST) -> Comparison:
         """The states of all nodes. Raises ClientError."""
-        return state_comparison.compare(self.admin, PATIENCE_S, self.connect)
+        return state_comparison.compare(self.admin.of_group(group), PATIENCE_S, self.connect)
 
     def different(self) -> set[str]:
         """The nodes that have another state than most, or do not say."""
         return {node.name for node in self.compare().nodes if node.differs or not node.state}
 
     def require_same_state(self) -> None:
-        """All nodes work and have the same state. Raises ClusterError."""
+        """All nodes work and have the same state, and every move has ended. Raises ClusterError."""
         self.await_health()
-        compared = self.compare()
-        if not (compared.complete and compared.equal):
-            raise ClusterError(f"the nodes have different states: {compared}")
+        for volume in self.volumes:
+            self.await_rest(volume)
+        for group in self.raft_groups:
+            compared = self.compare(group)
+            if not (compared.complete and compared.equal):
+                raise ClusterError(f"the nodes have different states in Raft group {group}: {compared}")
+
+    def require_clean_fsck(self) -> None:
+        """Of all Raft groups and volumes. Raises ClusterError."""
+        command = [sys.executable, *KEELFS, "fsck", self.plan.url.rpartition("/")[0], "--processes", "1"]
+        command += ["--metadata-only"] if self.group is not None and self.group.key_file else []
+        env = {**os.environ, **self.plan.client_env}
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise ClusterError(f"fsck ended with exit code {done.returncode}: {(done.stdout + done.stderr)[-2000:]}")
 
     def __enter__(self) -> Self:
         return self

@@ -220,6 +220,32 @@ def overlooks_leases() -> None:
     patch(admission, _sums_up=lambda stream, kind, message: kind != "create_snapshot" and original(stream, kind, message))
 
 
+def leaves_changes_behind() -> None:
+    """The source of a move does not send what has changed between its last round and the pause."""
+    from keelfs.metaserver.groups.departure import Departure
+
+    original = Departure._send_rest
+
+    def send_rest(departure: Any, *words: Any) -> Any:
+        departure._take_changed()
+        return original(departure, *words)
+
+    patch(Departure, _send_rest=send_rest)
+
+
+def reaps_on_arrival() -> None:
+    """The target of a move removes files without a name before the mounts have said what they hold open."""
+    from keelfs.metaserver.leader.background_work import BackgroundWork
+
+    original = BackgroundWork.begin_grace
+
+    def begin_grace(work: Any, volume: int) -> None:
+        original(work, volume)
+        work.end_grace()
+
+    patch(BackgroundWork, begin_grace=begin_grace)
+
+
 def hears_nothing() -> None:
     """A mount does not listen when it is told that others have changed something."""
     from keelfs.client.files.metadata_cache import MetadataCache
@@ -379,6 +405,8 @@ _ALL: Final = (
     Defect("reads-without-lease", SERVER, "coherence", "none", reads_without_lease, mounts_at="all"),
     Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
     Defect("overlooks-leases", SERVER, "snapshots", "none", overlooks_leases),
+    Defect("leaves-changes-behind", SERVER, "names", "move", leaves_changes_behind),
+    Defect("reaps-on-arrival", SERVER, "unlinked", "move", reaps_on_arrival),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),

@@ -9,7 +9,7 @@ Rules:
   it may take effect at any later time, so its process does nothing more and another one goes on in its place.
 - `at` is the machine's monotonic clock, in seconds since the run began: all clients are on one machine.
 - Faults are operations of the client `NEMESIS`: from `invoke` until `ok` the fault is there. After `fail` it was none: nothing
-  came of it.
+  came of it. The value of its `invoke` may be a list of volumes: then it promises that all others keep working.
 
 The first line of a file says what was run: workload, nemesis, seed, versions.
 """

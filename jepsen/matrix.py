@@ -63,13 +63,17 @@ _SHORT: Final = (
     ("closed-files", "away"),
     ("models", "group"),
     ("snapshots", "mixed-store"),
+    ("junctions", "lose-group"),
+    ("coherence", "move"),
 )
 _EVERYTHING: Final = tuple((workload, nemesis) for nemesis in NEMESES for workload in WORKLOADS if suits(workload, nemesis))
 _MIXED: Final = tuple((workload, "mixed-store" if suits(workload, "mixed-store") else "mixed") for workload in WORKLOADS)
+_MOVES: Final = tuple((workload, "mixed-moves") for workload in reversed(WORKLOADS) if suits(workload, "mixed-moves"))
 MATRICES: Final = {
     "short": Matrix("each workload and each kind of fault, 10 minutes", _SHORT, 45.0),
     "long": Matrix("each workload under each nemesis, hours; those first that were run least", _EVERYTHING, 60.0),
     "mixed": Matrix("each workload under everything at once, 5 minutes each", _MIXED, 300.0),
+    "moves": Matrix("workloads under mixed faults while their volumes move, 5 minutes each", _MOVES, 300.0),
     "defects": Matrix("each planted defect with the run that must find it", (), 20.0, defects=tuple(DEFECTS)),
 }
 

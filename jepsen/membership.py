@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.node import joining
+from keelfs.admin.node import groups, joining
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -30,10 +30,12 @@ def add(cluster: Cluster, name: str) -> None:
     cluster.nodes[name] = cluster.programs[name]
     cluster.nodes[name].start()
     joining.promote(cluster.admin, name, _PATIENCE_S)
+    groups.await_nodes(cluster.admin, _PATIENCE_S, lambda text: None, node=name)
 
 
 def remove(cluster: Cluster, name: str) -> None:
     """And wipe its disk. Raises ClientError, ProgramError."""
+    further = groups.with_member(cluster.admin, name)
     try:
         cluster.admin.remove_member(name)
     except ClientError as error:
@@ -41,6 +43,7 @@ def remove(cluster: Cluster, name: str) -> None:
             raise
         if name in {member.name for member in cluster.admin.members().members}:  # it was the leader, and died just then
             cluster.admin.remove_member(name)
+    groups.remove_node(further, name, force=False)
     cluster.nodes.pop(name).kill()
     _wipe(cluster, name)
 

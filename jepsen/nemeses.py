@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from typing import Final
 
 from jepsen import disk
-from jepsen.faults import absences, clocks, disks, groups, members, mirrors, networks, nodes, stores
+from jepsen.faults import absences, clocks, disks, groups, members, mirrors, networks, nodes, raft_groups, stores
 from jepsen.faults.fault import Begin
 
 
@@ -22,7 +22,7 @@ class Equipment:
 
     `disks` and `clocks`: one for each node. `store`: files are in a bucket on a server. `spare`: room for one more node.
     `mirror`: a mirror of the cluster, which the workload has to bring. `group`: the same for a cache group. `key`: the
-    volume of that group is encrypted.
+    volume of that group is encrypted. `raft_groups`: more than one. `moves`: volumes change their Raft group.
 
     `session_ttl_s`: longer than any fault lasts with what mends it, also on a busy machine, so that nothing is lost but by a
     defect. What a dead mount had locked is free only then. `expiry`: the faults are meant to outlast it.
@@ -35,6 +35,8 @@ class Equipment:
     mirror: bool = False
     group: bool = False
     key: bool = False
+    raft_groups: bool = False
+    moves: bool = False
     session_ttl_s: int = 60
     expiry: bool = False
 
@@ -54,7 +56,7 @@ class Nemesis:
     """`faults`: one of them at a time, or up to `at_once` of them together. Each lasts between `lasts_s`.
 
     `spares_programs`: whatever it does, no program on a mount may see an error, but those that it `tells`.
-    `delay_max_s`: no operation may take longer.
+    `delay_max_s`: no operation may take longer. `keeps_moving`: volumes move all the time, beside the faults.
     """
 
     name: str
@@ -66,6 +68,7 @@ class Nemesis:
     tells: tuple[str, ...] = ()
     needs: Equipment = _NOTHING
     delay_max_s: float = math.inf
+    keeps_moving: bool = False
 
 
 _KILLS: Final = (nodes.kill_follower, nodes.kill_leader, nodes.kill_majority, nodes.kill_all)
@@ -206,6 +209,25 @@ _ALL: Final = (
     _of_group("group", "each fault of members, on a plain volume", *_GROUP),
     _of_group("group-encrypted", "each fault of members, on an encrypted volume", *_GROUP, groups.old_key, key=True),
     Nemesis(
+        "move",
+        "a volume moves to another Raft group; at times the move is aborted, or the source's or target's leader is killed",
+        (
+            raft_groups.move_volume,
+            raft_groups.move_and_kill_source,
+            raft_groups.move_and_kill_target,
+            raft_groups.move_and_abort,
+        ),
+        (0.1, 1.0),
+        needs=Equipment(raft_groups=True, moves=True),
+    ),
+    Nemesis(
+        "lose-group",
+        "one Raft group is dead, or stands still, on all nodes: the volumes of the others keep working",
+        (raft_groups.kill_group, raft_groups.freeze_group),
+        (12.0, 15.0),  # longer than a lease, and than judge.SPARED_GAP_S
+        needs=Equipment(raft_groups=True),
+    ),
+    Nemesis(
         "mixed",
         "up to three faults together that programs must not notice: of nodes, networks, disks and clocks",
         _MIXED,
@@ -220,6 +242,15 @@ _ALL: Final = (
         (1.0, 5.0),
         at_once=3,
         needs=Equipment(disks=True, clocks=True, store=True),
+    ),
+    Nemesis(
+        "mixed-moves",
+        "the faults of `mixed`, while volumes move between Raft groups all the time",
+        _MIXED,
+        (1.0, 5.0),
+        at_once=3,
+        needs=Equipment(disks=True, clocks=True, raft_groups=True, moves=True),
+        keeps_moving=True,
     ),
 )
 NEMESES: Final = {nemesis.name: nemesis for nemesis in _ALL}

@@ -24,6 +24,13 @@ class ProgramError(HarnessError):
     """It did not start, or does not end."""
 
 
+def is_stopped(pid: int) -> bool:
+    """Whether the process exists, and stands still."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+    return False
+
+
 class Program:
     """`prefix`: words in front, of a program that ends by running the rest in its place. `module`: what Python runs."""
 
@@ -56,9 +63,7 @@ class Program:
     @property
     def stopped(self) -> bool:
         """Whether it stands still (SIGSTOP)."""
-        if not self.runs:  # and `runs` has taken its exit code, after which there is no /proc/PID
-            return False
-        return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+        return self.runs and is_stopped(self.pid)
 
     def start(self) -> None:
         """Ready on return. Raises ProgramError with the end of its log."""

@@ -21,19 +21,31 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
 from jepsen import disk, group, network, worker
-from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, wait_for
+from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
+from jepsen.faults import raft_groups
 from jepsen.faults.fault import NoEffect, told
 from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, Kind, read_events, write
 from jepsen.janitor import Janitor, clean
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
-from jepsen.workloads import CONSISTENCY, MOUNTS, WITH_ABSENCES, WITH_DATA, WITH_GROUP, WITH_TRASH
+from jepsen.workloads import (
+    CONSISTENCY,
+    IN_FIRST_GROUP,
+    MOUNTS,
+    PROCESSES,
+    VOLUMES,
+    WITH_ABSENCES,
+    WITH_DATA,
+    WITH_GROUP,
+    WITH_TRASH,
+)
 from keelfs import __version__
+from keelfs.admin.node.local_plan import VOLUME
 from keelfs.base.errors import ClientError
 from keelfs.protos.lease_times import CLOCK_RATE_MAX
 
@@ -46,6 +58,7 @@ _QUIET_S: Final = (1.0, 3.0)  # between two faults
 _CALM_S: Final = 2.0  # before the first fault: what is normal
 _AFTER_S: Final = 2.0  # after the last one
 _STAGE_S: Final = 120.0
+_GROUPS: Final = 3  # Raft groups, if several are needed
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +76,8 @@ class Plan:
     pause_ms: float = 5.0  # of a process between two operations, on average
     defect: str = ""  # of all nodes, or of all mounts: defects.py
     subdir: str = ""  # see Hosts
+    groups: int = 0  # Raft groups. 0: the workload and the nemesis decide
+    attached: str = ""  # the workload's directory is a junction to a volume of this name
 
     def command(self) -> str:
         """That runs it again."""
@@ -86,13 +101,22 @@ def why_not(plan: Plan) -> str:
     if not suits(plan.workload, plan.nemesis):
         lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
-    if plan.subdir and plan.workload in ("calls", "changes", "snapshots", *WITH_GROUP):
+    if plan.subdir and plan.workload in ("calls", "changes", "snapshots", *WITH_GROUP, *VOLUMES):
         return f"{plan.workload} needs mounts of the whole volume"
+    if plan.attached and (
+        plan.subdir or plan.workload in (*IN_FIRST_GROUP, *WITH_ABSENCES, *WITH_GROUP, *WITH_TRASH, *VOLUMES)
+    ):
+        return f"--attached does not work with {'--subdir' if plan.subdir else plan.workload}"
+    if needs.raft_groups and plan.groups == 1:
+        return f"{plan.nemesis} needs several Raft groups"
     return network.why_not() or needs.why_not() or (disk.why_not() if plan.workload in WITH_GROUP else "")
 
 
 def _is_promised(workload: str, nemesis: str) -> bool:
-    return NEMESES[nemesis].spares_programs if workload in WITH_ABSENCES else not NEMESES[nemesis].needs.expiry
+    spares_programs, needs = NEMESES[nemesis].spares_programs, NEMESES[nemesis].needs
+    if (needs.moves and workload in IN_FIRST_GROUP) or (workload in VOLUMES and not spares_programs):
+        return False
+    return spares_programs if workload in WITH_ABSENCES else not needs.expiry
 
 
 def suits(workload: str, nemesis: str) -> bool:
@@ -111,6 +135,10 @@ def hosts(plan: Plan) -> Hosts:
     turns = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
     # A proxy would delay a writer's answer until a mirror has the change anyway.
     spreads = plan.mounts_at != LEADER and plan.nodes > 1 and not any(consistency)
+    needs_groups = NEMESES[plan.nemesis].needs.raft_groups or plan.workload in VOLUMES or plan.attached
+    groups = plan.groups or (_GROUPS if needs_groups else 1)
+    places = VOLUMES.get(plan.workload, {VOLUME: ""} | ({plan.attached: _FOLDER} if plan.attached else {}))
+    first = 0 if plan.workload in IN_FIRST_GROUP else 1 + plan.seed
     return Hosts(
         nodes=nodes,
         clients=tuple(f"client{number}" for number in range(len(consistency))),
@@ -121,6 +149,8 @@ def hosts(plan: Plan) -> Hosts:
         subdir="" if plan.workload in WITH_TRASH else plan.subdir,
         trash_days=int(plan.workload in WITH_TRASH),
         caches=group.HOSTS if plan.workload in WITH_GROUP else (),
+        raft_groups=groups,
+        volumes=tuple(Placed(name, 1 + at % groups, path) for at, (name, path) in enumerate(places.items(), first)),
     )
 
 
@@ -137,8 +167,9 @@ class Course:
         at_s, found = round(time.monotonic() - self.began, 3), cluster.proxied()
         self.proxied += [(at_s, number, found[name]) for number, name in enumerate(cluster.mounts) if name in found]
 
-    def note(self, kind: Any, op: str, value: Any) -> None:
-        self.events.append(Event(NEMESIS, 0, kind, op, "", value, time.monotonic() - self.began))
+    def note(self, kind: Any, op: str, value: Any, process: int = 0) -> Event:
+        self.events.append(event := Event(NEMESIS, process, kind, op, "", value, time.monotonic() - self.began))
+        return event
 
 
 def run(plan: Plan, results: Path, tell: Callable[[str], None]) -> Path:
@@ -194,15 +225,30 @@ def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], No
     course.began = time.monotonic()
     tell(f"{plan.workload} under {plan.nemesis} for {plan.seconds:g} s")
     try:
-        with stages.programs():
+        with stages.programs(), _moving(plan, cluster, course, tell):
             _break(plan, cluster, course, tell)
         tell("everything is mended; last questions")
         for client in range(len(cluster.mounts)):
             stages.call(worker.FINISH, client)
         cluster.require_same_state()
+        if len(cluster.raft_groups) > 1:
+            cluster.require_clean_fsck()
     except (ClusterError, ProgramError, ClientError) as error:  # what worked at the begin does not work any more
         tell(f"it cannot be mended: {error}")
         course.problems.append(str(error))
+
+
+def _moving(
+    plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]
+) -> contextlib.AbstractContextManager[None]:
+    def note(kind: Kind, what: str) -> None:
+        course.note(kind, raft_groups.MOVE, what, process=1)
+        if kind != INVOKE:
+            tell(f"  move: {what}")
+
+    if not NEMESES[plan.nemesis].keeps_moving:
+        return contextlib.nullcontext()
+    return raft_groups.moving(cluster, random.Random(f"{plan.seed}/moves"), note)
 
 
 def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]) -> None:
@@ -216,11 +262,13 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
         chosen = rng.sample(nemesis.faults, min(rng.randint(1, nemesis.at_once), len(nemesis.faults)))
         names = " + ".join(fault.__name__.replace("_", " ") for fault in chosen)
         lasts = min(rng.uniform(*nemesis.lasts_s), until - _AFTER_S - time.monotonic())
-        leader = cluster.await_leader()
-        course.note(INVOKE, names, None)
+        leader = cluster.await_leader(cluster.some_raft_group(rng))
+        invoked = course.note(INVOKE, names, None)
         kind: Kind = OK
         try:
             begun = [fault(cluster, leader, rng) for fault in chosen]
+            if len(begun) == 1 and (lost := begun[0].lost) is not None:
+                course.events[course.events.index(invoked)] = replace(invoked, value=list(lost))
             time.sleep(max(0.0, lasts))
             done = told(begun)
         except NoEffect as error:
@@ -228,7 +276,8 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
         cluster.mend()
         course.note(kind, names, done)
         tell(f"  {names}: {done}, {lasts:.1f} s")
-        cluster.await_leader()  # or the next fault comes before anybody has noticed the end of this one
+        for raft_group in cluster.raft_groups:
+            cluster.await_leader(raft_group)  # or the next fault comes before anybody has noticed the end of this one
         time.sleep(rng.uniform(*_QUIET_S))
         course.note_proxies(cluster)
     time.sleep(max(0.0, until - time.monotonic()))
@@ -251,7 +300,7 @@ class _Stages:
             root=str(cluster.mountpoint(f"client{client}") / _FOLDER),
             history=str(self._history(stage, client)),
             client=client,
-            processes=plan.processes,
+            processes=max(plan.processes, PROCESSES.get(plan.workload, 1)),
             seed=plan.seed,
             began=self._course.began,
             pause_s=plan.pause_ms / 1000,

@@ -69,7 +69,7 @@ def main(words: list[str]) -> int:
     task = Task.parse(words)
     workload, root = WORKLOADS[task.workload], Path(task.root)
     if task.stage == PREPARE:
-        root.mkdir()
+        root.mkdir(exist_ok=True)  # it may be a junction
         workload.prepare(root)
         return 0
     file = os.open(task.history, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)

@@ -16,6 +16,7 @@ from jepsen.cluster import Cluster
 from jepsen.faults import nodes
 from jepsen.faults.fault import Fault, NoEffect
 from jepsen.programs import ProgramError
+from keelfs.admin.node import group_directory
 
 _MIB: Final = 1 << 20
 _TRIES: Final = 3
@@ -98,7 +99,9 @@ def _lose_power(cluster: Cluster, names: Sequence[str], rng: random.Random) -> F
         cluster.disks[name].prepare_witnesses()
     nodes.kill(cluster, names)
     lost = [name for name in names if cluster.disks[name].lose_power()]
-    torn = sum(damage.tear_log(cluster.data(name), rng) for name in names)
+    torn = sum(
+        damage.tear_log(data, rng) for name in names for data in group_directory.chosen(cluster.data(name), None).values()
+    )
     there = f", but for {torn} bytes of the last write" if torn else ""
     return Fault(" ".join(names), lambda: f"what was not synced is gone{there}" if names and lost == names else "")
 

@@ -18,10 +18,12 @@ class NoEffect(HarnessError):
 
 
 class Fault(NamedTuple):
-    """`what` was broken. `effect`, asked just before it is mended: what has come of it, "" when nothing has."""
+    """`what` was broken. `effect`, asked just before it is mended: what has come of it, "" when nothing has.
+    `lost`: if it promises that all other volumes keep working, those that it stops."""
 
     what: str
     effect: Callable[[], str]
+    lost: tuple[str, ...] | None = None
 
 
 def told(faults: Sequence[Fault]) -> str:

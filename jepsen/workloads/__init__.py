@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from jepsen.workloads import mirrors
+from jepsen.workloads import junctions, mirrors
 from jepsen.workloads.appends import AppendsWorkload
 from jepsen.workloads.bank import BankWorkload
 from jepsen.workloads.calls import CallsWorkload
@@ -44,10 +44,20 @@ _ALL: Final[tuple[Workload, ...]] = (
     ModelsWorkload(),
     TimesWorkload(),
     SnapshotsWorkload(),
+    junctions.JunctionsWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Those that write more than names and attributes: what happens to the object store matters to them.
-WITH_DATA: Final = ("appends", "versions", "unlinked", "coherence", "crash-order", "closed-files", "models", "snapshots")
+WITH_DATA: Final = (
+    *("appends", "versions", "unlinked", "coherence", "crash-order"),
+    *("closed-files", "models", "snapshots", "junctions"),
+)
+#: Those with several volumes, and where each is. They keep directories open, so their mounts must live.
+VOLUMES: Final = {"junctions": junctions.PLACES}
+#: The fewest processes on a mount, if not one.
+PROCESSES: Final = {"junctions": junctions.PROCESSES}
+#: Those that depend on the first Raft group's ports or changelog, so their volume stays there.
+IN_FIRST_GROUP: Final = ("calls", "changes", "mirrors")
 #: Those whose promise holds beyond the end of a session, but only while the mount lives.
 WITH_ABSENCES: Final = ("closed-files",)
 #: Those whose mounts are in a cache group.

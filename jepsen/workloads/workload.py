@@ -47,6 +47,7 @@ class Hands:
         self.client = client
         self.process = process
         self.rng = rng
+        self.prefix = ""  # of each key
 
     def ask(
         self,
@@ -94,7 +95,7 @@ class Hands:
         return f"{self.client}-{self.process}-{self._made}"
 
     def _write(self, kind: Kind, op: str, key: str, value: Any) -> None:
-        event = Event(self.client, self.process, kind, op, key, value, time.monotonic() - self._began)
+        event = Event(self.client, self.process, kind, op, self.prefix + key, value, time.monotonic() - self._began)
         os.write(self._history, f"{event.line()}\n".encode())
 
 

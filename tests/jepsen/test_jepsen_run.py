@@ -44,6 +44,17 @@ def test_a_run_under_a_fault(home: Path) -> None:
 
 
 @pytest.mark.soak
+def test_a_run_with_moves(home: Path) -> None:
+    """Two Raft groups, each with its own processes. The planted defect shows that the further ones have it too."""
+    env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
+    words = ("run", "unlinked", "move", "--groups", 2, "--seconds", 10, "--seed", 1, "--defect", "reaps-on-arrival")
+    done = subprocess.run(command(home, *words), env=env, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "from Raft group 1 to 2 (it is there)" in done.stderr
+    assert "no error reaches a program" in done.stdout
+
+
+@pytest.mark.soak
 def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
     """With disks, one of which may stand still just then."""
     if reason := why_not(Plan("names", "slow-disk")):

@@ -1,0 +1,92 @@
+"""The harness with several Raft groups: where volumes begin, and the laws about junctions, moves and lost groups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jepsen.history import FAIL, NEMESIS, OK, History, Kind, Operation
+from jepsen.judge import PASS, UNDECIDED, judge
+from jepsen.run import Plan, hosts, suits
+from jepsen.workloads import junctions
+
+
+def done(op: str, key: str, result: Any, at: float = 0.0, client: int = 0) -> Operation:
+    return Operation(client, 0, op, key, None, result, OK, at, at + 0.01)
+
+
+def fault(op: str, lost: list[str] | None = None, kind: Kind = OK) -> Operation:
+    return Operation(NEMESIS, 0, op, "", lost, "", kind, 5.0, 20.0)
+
+
+def history(workload: str, nemesis: str, operations: Sequence[Operation], *faults: Operation) -> History:
+    return History({"workload": workload, "nemesis": nemesis, "problems": []}, tuple(operations), faults)
+
+
+def laws(found: History) -> list[str]:
+    return [violation.law for violation in judge(found).violations]
+
+
+def steady(key: str, client: int = 0, silent: range = range(0)) -> list[Operation]:
+    """One success in each second."""
+    return [done("make", f"{key}{at}", f"{key}{client}-{at}", at, client) for at in range(25) if at not in silent]
+
+
+def test_volumes_begin_in_different_groups() -> None:
+    assert [(one.name, one.group) for one in hosts(Plan("names")).volumes] == [("main", 1)]
+    assert {one.group for one in hosts(Plan("junctions")).volumes} == {1, 2, 3}
+    assert {hosts(Plan("names", "move", seed)).volumes[0].group for seed in range(3)} == {1, 2, 3}
+    assert hosts(Plan("calls", groups=2)).volumes[0].group == 1
+    assert not suits("calls", "move")
+
+
+def test_a_number_in_two_volumes_is_found() -> None:
+    made = [done("make", "main/numbers/a", 7), done("make", "second/numbers/a", 8)]
+    assert laws(history("junctions", "none", made)) == []
+    assert laws(history("junctions", "none", [*made, done("make", "third/numbers/b", 7)])) == ["numbers are unique"]
+
+
+def test_the_checkers_of_other_workloads_judge_each_volume() -> None:
+    [violation] = judge(history("junctions", "none", [done("keep", "third/unlinked/a", False)])).violations
+    assert violation.what.startswith("in third: a has other contents")
+
+
+@pytest.mark.parametrize("result", [["no error"], ["EXDEV", 2, False], ["EXDEV", 1, True]])
+def test_a_link_across_a_junction_is_found(result: list[Any]) -> None:
+    assert laws(history("junctions", "none", [done("link", "across/main/third", ["EXDEV", 1, False])])) == []
+    assert laws(history("junctions", "none", [done("link", "across/main/third", result)])) == ["nothing crosses a junction"]
+
+
+@pytest.mark.parametrize("op", ["rename", "link", "rename-directory"])
+def test_an_attempt_within_one_file_system_has_no_error(tmp_path: Path, op: str) -> None:
+    assert junctions.try_across(op, tmp_path / "a", tmp_path / "b") == ["no error"]
+
+
+def test_only_the_volumes_of_a_lost_group_may_stall() -> None:
+    operations = [*steady("main/numbers/"), *steady("main/numbers/", 1), *steady("second/numbers/")]
+    operations += steady("second/numbers/", 1, silent=range(8, 16))
+    assert laws(history("junctions", "lose-group", operations, fault("kill group", ["second"]))) == []
+    for lost in ([], ["main"]):
+        [violation] = judge(history("junctions", "lose-group", operations, fault("kill group", lost))).violations
+        assert violation.what == "nothing succeeded in second on client 1 for 9.0 s"
+
+
+def test_a_workload_with_one_volume_stalls_only_with_its_group() -> None:
+    operations = steady("a", silent=range(5, 21))
+    assert laws(history("numbers", "lose-group", operations, fault("kill group", ["main"]))) == []
+    assert laws(history("numbers", "kill-all", operations, fault("kill all"))) == []
+    assert laws(history("numbers", "lose-group", operations, fault("kill group", []))) == [
+        "the volumes of other groups keep working"
+    ]
+
+
+def test_mixed_moves_need_both_a_move_and_another_fault() -> None:
+    def verdict(move: Kind, other: Kind) -> str:
+        return judge(
+            history("numbers", "mixed-moves", steady("a"), fault("move", kind=move), fault("kill", kind=other))
+        ).verdict
+
+    assert [verdict(OK, OK), verdict(FAIL, OK), verdict(OK, FAIL)] == [PASS, UNDECIDED, UNDECIDED]
