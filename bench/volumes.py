@@ -36,7 +36,7 @@ from keelfs.dashboard.pages import PAGES
 from keelfs.metaserver.groups.addresses import PORTS
 
 GOAL_S: Final = 1.0
-_THREADS: Final = 8
+_THREADS: Final = 32
 _FIRST: Final = "v00000"
 _LEFT_OUT: Final = ("/session", "/kubernetes")  # they need a mount, and Kubernetes
 _CREATE, _LIST, _PAGE = "`keelfs format`", "`keelfs volume list`", "the slowest page of the dashboard"
@@ -50,7 +50,7 @@ def fill(servers: RaftGroups, volumes: int) -> None:
     def create(first: int) -> None:
         with servers.supervisor.admin() as client:
             for number in range(first, volumes, _THREADS):
-                client.create_volume(f"v{number:05}", settings, uid=0, gid=0, mode=0o755)
+                client.create_volume(f"v{number:05}", settings, uid=0, gid=0, mode=0o755, group=number % len(servers.pids) + 1)
 
     with ThreadPoolExecutor(_THREADS) as pool:
         list(pool.map(create, range(_THREADS)))

@@ -397,7 +397,7 @@ class AdminClient:
     # one node
 
     def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
-        """`brief`: list only the sessions whose certificate expires soon, and count all by CA."""
+        """`brief`: list only the sessions whose certificate expires soon, and count all by CA. Count no inodes."""
         return self._call_node("Status", admin_pb2.StatusRequest(brief=brief))  # type: ignore[no-any-return]
 
     def checkpoint(self) -> int:

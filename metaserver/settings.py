@@ -266,6 +266,8 @@ def is_presigned(settings_json: str) -> bool:
 
 def store_lost(settings_json: str) -> str:
     """Who has adopted the store of a stored volume. Empty if nobody has, or the settings are damaged."""
+    if "store_lost" not in settings_json:  # a status asks this for each of thousands of volumes
+        return ""
     try:
         return str(json.loads(settings_json).get("store_lost", ""))
     except (ValueError, AttributeError):

@@ -39,6 +39,7 @@ TREND_S: Final = 86400
 _DAY_S: Final = 86400
 #: Up to this age, one sample is kept for each step.
 _STEPS: Final = ((900, 10), (3 * 3600, 120), (2 * _DAY_S, 900), (31 * _DAY_S, 6 * 3600), (400 * _DAY_S, 2 * _DAY_S))
+_VOLUMES_PER_INTERVAL: Final = 2000  # more are sampled less often
 _SAVE_S: Final = 60.0
 _SAVE_BYTES_PER_S: Final = 20_000  # a larger file is saved less often
 _FILE_BYTES_MAX: Final = 1 << 30
@@ -158,8 +159,9 @@ class UsageHistory:
             if waited_s >= max(_SAVE_S, sum(map(len, self._packed.values())) / _SAVE_BYTES_PER_S):
                 waited_s = 0.0
                 await self.save()
-            await asyncio.sleep(INTERVAL_S)
-            waited_s += INTERVAL_S
+            rest_s = INTERVAL_S * max(len(volumes) / _VOLUMES_PER_INTERVAL, 1)
+            await asyncio.sleep(rest_s)
+            waited_s += rest_s
 
     def _note(self, volume: Volume) -> bytes:
         key = (volume.id, volume.created_ns)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from typing import NamedTuple
 
-from keelfs.core import reads
-from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Usage, Volume
 from keelfs.core.space import budgets, quotas
 from keelfs.core.txn import ReadTxn
@@ -24,9 +24,10 @@ def usage_of(txn: ReadTxn, volume: Volume) -> VolumeUsage | None:
     if volume.destroyed:
         return None
     try:
-        used = held = reads.statfs(txn, volume.id).usage
-    except (FsError, CorruptState):
+        whole = ledger(txn, volume.id)
+    except CorruptState:
         return None
+    used = held = whole.usage
     with contextlib.suppress(CorruptState):  # a damaged trash counts as used
-        used = quotas.in_use(txn, volume.id).usage
+        used = quotas.without_trash(txn, volume.id, whole).usage
     return VolumeUsage(used, budgets.plus(held, used, -1))

@@ -12,10 +12,11 @@ import contextlib
 import errno
 import json
 import uuid
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads
 from keelfs.core.cluster import mirror, moves, succession
@@ -97,9 +98,10 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
         await self._reported(call=call)
         doomed = {} if call.is_polling else await status.doomed_counts(self._txn)
-        volumes = list(reads.volumes(self._txn))
-        found = [self._volume(volume, doomed.get(volume.id, 0)) for volume in volumes]
-        return admin_pb2.ListVolumesReply(volumes=found, has_groups=referrals.has_groups(self._resources))
+        reply, describe = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources)), self._describer()
+        async for volume in paced(list(reads.volumes(self._txn))):
+            reply.volumes.append(describe(volume, doomed.get(volume.id, 0)))
+        return reply
 
     @answering
     async def GetVolume(self, request: admin_pb2.GetVolumeRequest, context: object) -> admin_pb2.Volume:
@@ -224,31 +226,40 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def _described(self, name: str) -> admin_pb2.Volume:
         doomed = await status.doomed_counts(self._txn)
         volume = self._find(name)
-        return self._volume(volume, doomed[volume.id])
+        return self._describer()(volume, doomed[volume.id])
 
-    def _volume(self, volume: Volume, doomed: int) -> admin_pb2.Volume:
-        usage, held = usage_of(self._txn, volume), quarantine.find(self._txn, volume.id)
-        return admin_pb2.Volume(
-            name=volume.name,
-            id=volume.id,
-            root=volume.root,
-            settings_json=volume.settings_json,
-            bytes_used=usage.used.bytes if usage else 0,
-            inodes_used=usage.used.inodes if usage else 0,
-            trash_bytes=usage.trash.bytes if usage else 0,
-            trash_inodes=usage.trash.inodes if usage else 0,
-            created_ns=volume.created_ns,
-            slices_doomed=doomed,
-            destroyed=volume.destroyed,
-            loading=volume.loading,
-            next_slice=status.next_slice(self._txn),
-            quarantine=None if held is None else status.told_quarantine(volume.name, held),
-            can_snapshot=held is None and backup_snapshots.are_possible(self._txn),
-            has_backup_snapshots=backup_snapshots.exist(self._txn, volume),
-            group=self._resources.config.group if referrals.has_groups(self._resources) else 0,
-            moves=moves.find(self._txn, volume.id).moves,
-            owner=mirror.owner_of(self._txn, volume.id, self._resources.cluster_id()),
-        )
+    def _describer(self) -> Callable[[Volume, int], admin_pb2.Volume]:
+        """Reads once what all volumes share. The function takes a volume, and the number of its doomed slices."""
+        txn, resources = self._txn, self._resources
+        next_slice, can_snapshot = status.next_slice(txn), backup_snapshots.are_possible(txn)
+        group = resources.config.group if referrals.has_groups(resources) else 0
+        quarantines, cluster = dict(quarantine.all_quarantines(txn)), mirror.owning_cluster(txn, resources.cluster_id())
+
+        def describe(volume: Volume, doomed: int) -> admin_pb2.Volume:
+            usage, held, move = usage_of(txn, volume), quarantines.get(volume.id), moves.find(txn, volume.id)
+            return admin_pb2.Volume(
+                name=volume.name,
+                id=volume.id,
+                root=volume.root,
+                settings_json=volume.settings_json,
+                bytes_used=usage.used.bytes if usage else 0,
+                inodes_used=usage.used.inodes if usage else 0,
+                trash_bytes=usage.trash.bytes if usage else 0,
+                trash_inodes=usage.trash.inodes if usage else 0,
+                created_ns=volume.created_ns,
+                slices_doomed=doomed,
+                destroyed=volume.destroyed,
+                loading=volume.loading,
+                next_slice=next_slice,
+                quarantine=None if held is None else status.told_quarantine(volume.name, held),
+                can_snapshot=held is None and can_snapshot,
+                has_backup_snapshots=backup_snapshots.exist(txn, volume),
+                group=group,
+                moves=move.moves,
+                owner=move.owner_id(cluster),
+            )
+
+        return describe
 
     # --- junctions ---
 

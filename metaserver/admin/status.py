@@ -16,6 +16,7 @@ from keelfs.base.paced import paced
 from keelfs.core import keys, numbers, quarantine, reads
 from keelfs.core.cluster import formats, succession
 from keelfs.core.errors import CorruptState
+from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.activity.usage import usage_of
@@ -70,8 +71,9 @@ async def doomed_counts(txn: ReadTxn) -> Counter[int]:
 
 def quarantines(txn: ReadTxn) -> list[admin_pb2.Quarantine]:
     """The volumes that are read-only because they are damaged."""
-    names = {volume.id: volume.name for volume in reads.volumes(txn)}
-    return [told_quarantine(names.get(number, str(number)), one) for number, one in quarantine.all_quarantines(txn)]
+    held = list(quarantine.all_quarantines(txn))
+    names = {volume.id: volume.name for volume in reads.volumes(txn)} if held else {}
+    return [told_quarantine(names.get(number, str(number)), one) for number, one in held]
 
 
 def told_quarantine(volume: str, held: quarantine.Quarantine) -> admin_pb2.Quarantine:
@@ -135,7 +137,6 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         read_only=reason is not None,
         read_only_reason=reason or "",
         rss_bytes=rss_bytes(),
-        inodes=sum(part.inodes for volume in volumes for part in usage_of(store, volume) or ()),
         quarantines=quarantines(store),
         cas_trusted=standing.ca_names if standing is not None else (),
         **_certificate(standing.own if standing is not None else None),
@@ -144,8 +145,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         group=resources.config.group if referrals.has_groups(resources) else 0,
         catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
     )
-    told.backups.extend(backup_state.of_volumes(store, told.time_ns // 10**9))
-    told.stores_lost.extend(lost_text(one.name, owner) for one in volumes if (owner := store_lost(one.settings_json)))
+    await _add_volumes(told, store, volumes, brief=brief)
     if leader_state is not None:
         told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
         for volume in volumes:
@@ -168,6 +168,17 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         async for one in sessions(store, leader_state, listed):
             told.sessions.append(one)
     return told
+
+
+async def _add_volumes(told: admin_pb2.StatusReply, txn: ReadTxn, volumes: Sequence[Volume], *, brief: bool) -> None:
+    makes_backups = backup_state.are_made_here(txn)
+    async for volume in paced(volumes):
+        if makes_backups and volume.is_live:
+            told.backups.append(backup_state.of_volume(volume, told.time_ns // 10**9))
+        if owner := store_lost(volume.settings_json):
+            told.stores_lost.append(lost_text(volume.name, owner))
+        if not brief and (usage := usage_of(txn, volume)) is not None:
+            told.inodes += usage.used.inodes + usage.trash.inodes
 
 
 async def _count_by_ca(told: admin_pb2.StatusReply, every: Sequence[LiveSession]) -> list[LiveSession]:
@@ -201,7 +212,7 @@ async def sessions(
     txn: ReadTxn, leader_state: LeaderState, wanted: Sequence[LiveSession]
 ) -> AsyncIterator[admin_pb2.SessionStatus]:
     """The status of these sessions."""
-    names = {volume.id: volume.name for volume in reads.volumes(txn)}
+    names = {volume.id: volume.name for volume in reads.volumes(txn)} if wanted else {}
     async for session in paced(wanted):
         group, members = leader_state.tables.groups.of_session(session.id)
         yield admin_pb2.SessionStatus(

@@ -21,6 +21,7 @@ from keelfs.core import reads
 from keelfs.core.codec import KeptAccount
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Volume
 from keelfs.core.space import quotas
 from keelfs.core.space.quotas import NEARLY_FULL
@@ -62,7 +63,10 @@ def _ratio(*gauges: tuple[int, int]) -> float | None:
 def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
     """The share of its capacity that a volume uses without its trash, 0 to 1. None if it has none, is gone, or is damaged."""
     try:
-        usage, settings = quotas.in_use(txn, volume)
+        held = ledger(txn, volume)
+        if not (held.settings.capacity_bytes or held.settings.inodes_max):
+            return None
+        usage, settings = quotas.without_trash(txn, volume, held)
     except CorruptState:
         return None
     return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))

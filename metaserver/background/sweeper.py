@@ -15,6 +15,7 @@ from itertools import takewhile
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import succession
@@ -141,7 +142,7 @@ class Sweeper:
         while True:
             self._wake.clear()
             waits = self._interval_s
-            for volume in [one.id for one in reads.volumes(self._txn) if one.is_live]:
+            async for volume in paced([one.id for one in reads.volumes(self._txn) if one.is_live]):
                 try:
                     if quarantine.find(self._txn, volume) is None:
                         await self._sweep(volume)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.entry import FinishDeletes
 from keelfs.core.errors import CorruptState, FsError
@@ -26,6 +28,7 @@ from keelfs.raft.errors import ReplicationError
 INTERVAL_S: Final = 2.0
 _SERVICE: Final = 0  # in place of a session
 _SLICES: Final = 128
+_QUEUE_READ: Final = 1000
 
 _log = get_logger(__name__)
 
@@ -44,10 +47,16 @@ class Deleter:
             while True:
                 await asyncio.sleep(INTERVAL_S)
                 working = {number: task for number, task in working.items() if not task.done()}
-                for volume in list(reads.volumes(self.txn)):
+                async for volume in paced(self._waiting()):
                     if volume.is_live and volume.id not in working and is_presigned(volume.settings_json):
                         working[volume.id] = group.create_task(self._work_off(volume))
                         await asyncio.sleep(0)  # each claim scans the queue
+
+    def _waiting(self) -> list[Volume]:
+        """The volumes that have slices in the queue; all if it is too long to tell."""
+        queued = [one.volume for one in islice(reads.doomed(self.txn), _QUEUE_READ)]
+        numbers = set(queued)
+        return [one for one in reads.volumes(self.txn) if one.id in numbers or len(queued) == _QUEUE_READ] if queued else []
 
     async def _work_off(self, volume: Volume) -> None:
         try:

@@ -172,11 +172,13 @@ class Original(Catalog):
         if not (candidates := self._candidates(wanted)):
             which = f"Raft group {wanted} does not answer" if wanted else "all Raft groups are drained or do not answer"
             raise FsError(errno.EBUSY, f"{which}; check with `keelfs cluster group list`")
-        return min(candidates, key=burden).number
+        return wanted or min(_counted(self._resources, candidates), key=burden).number
 
     def _candidates(self, wanted: int) -> list[admin_pb2.RaftGroup]:
-        found = described(self._resources, self)
-        return [one for one in found if one.answers and not one.draining and wanted in (0, one.number)]
+        found = [one for one in listed(self._resources) if not one.draining and wanted in (0, one.number)]
+        for one in found:
+            self.describe(one)
+        return [one for one in found if one.answers]
 
 
 def burden(group: admin_pb2.RaftGroup) -> tuple[int, int]:
@@ -195,10 +197,16 @@ def listed(resources: ServerResources) -> list[admin_pb2.RaftGroup]:
 
 def described(resources: ServerResources, original: Original | None) -> list[admin_pb2.RaftGroup]:
     """The same with their numbers of volumes, and at the leader with their loads."""
-    found = listed(resources)
-    counts = catalog.volume_counts(resources.store) if found else {}
-    for one in found:
-        one.volumes = counts.get(one.number, 0)
-        if original is not None:
+    found = _counted(resources, listed(resources))
+    if original is not None:
+        for one in found:
             original.describe(one)
     return found
+
+
+def _counted(resources: ServerResources, groups: list[admin_pb2.RaftGroup]) -> list[admin_pb2.RaftGroup]:
+    """This reads a key for each volume of the cluster."""
+    counts = catalog.volume_counts(resources.store) if groups else {}
+    for one in groups:
+        one.volumes = counts.get(one.number, 0)
+    return groups

@@ -7,10 +7,8 @@ The server itself never accesses a store.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from typing import Final
 
-from keelfs.core import reads
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.model import Volume
 from keelfs.core.snapshots import catalog
@@ -34,10 +32,9 @@ def snapshot_of(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
     return one if one is not None and one.scope is Scope.BACKUP else None
 
 
-def of_volumes(txn: ReadTxn, now_s: int) -> Iterator[admin_pb2.VolumeBackup]:
-    """The status of each volume that this cluster backs up. A mirror's volumes are backed up by the source."""
-    if mirror.find(txn) is None and succession.fence(txn) is None:
-        yield from (of_volume(volume, now_s) for volume in reads.volumes(txn) if volume.is_live)
+def are_made_here(txn: ReadTxn) -> bool:
+    """A mirror's volumes are backed up by the source."""
+    return mirror.find(txn) is None and succession.fence(txn) is None
 
 
 def of_volume(volume: Volume, now_s: int) -> admin_pb2.VolumeBackup:

@@ -133,8 +133,13 @@ def needs(txn: ReadTxn) -> tuple[int, int]:
 
 def owner_of(txn: ReadTxn, volume: int, own: str) -> str:
     """The cluster id under which a volume's objects are owned. `own`: the id of this state's Raft cluster."""
+    return moves.owner_id(txn, volume, owning_cluster(txn, own))
+
+
+def owning_cluster(txn: ReadTxn, own: str) -> str:
+    """The same for a volume that has never moved."""
     at = find(txn)
-    return moves.owner_id(txn, volume, own if at is None else at.cluster)
+    return own if at is None else at.cluster
 
 
 def settings_for_mount(txn: ReadTxn, volume: Volume) -> str:

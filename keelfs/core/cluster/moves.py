@@ -64,6 +64,9 @@ class Move:
     def ticket(self) -> Ticket:
         return Ticket(self.moves, self.attempt)
 
+    def owner_id(self, cluster: str) -> str:
+        return self.owner if self.owner and self.owner_in == cluster else cluster
+
     @property
     def is_under_way(self) -> bool:
         return self.phase not in (Phase.HERE, Phase.GONE)
@@ -147,5 +150,4 @@ def incomplete(txn: ReadTxn) -> list[int]:
 def owner_id(txn: ReadTxn, volume: int, cluster: str) -> str:
     """The id under which a volume of the Raft cluster `cluster` owns its objects. A restored or promoted copy of a group has
     a new id, so its volumes must claim their objects."""
-    move = find(txn, volume)
-    return move.owner if move.owner and move.owner_in == cluster else cluster
+    return find(txn, volume).owner_id(cluster)

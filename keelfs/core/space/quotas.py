@@ -122,7 +122,12 @@ def room(account: KeptAccount, now_ns: int) -> Headroom:
 
 def in_use(txn: ReadTxn, volume: int) -> codec.Ledger:
     """A volume's ledger with the usage that counts against its capacity, which leaves out the trash."""
-    held, kept = ledger(txn, volume), txn.get(keys.trash(volume))
+    return without_trash(txn, volume, ledger(txn, volume))
+
+
+def without_trash(txn: ReadTxn, volume: int, held: codec.Ledger) -> codec.Ledger:
+    """The same for a ledger that the caller has read."""
+    kept = txn.get(keys.trash(volume))
     value = None if kept is None else txn.get(keys.tree(codec.decode_trash(kept).ino))
     if value is None:
         return held
