@@ -17,6 +17,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, NamedTuple
@@ -66,9 +67,11 @@ def run(
     volumes = [client.volume(name) for name in names] or (client.own_volumes() if due_only else client.volumes())
     if not due_only:
         _require_admin(client)
+    first_s, began_s = now_s, time.monotonic()
     for volume in volumes:
         if volume.destroyed or volume.loading:
             continue
+        now_s = first_s + (time.monotonic() - began_s) // 60 * 60  # thousands of volumes take an hour
         fields = json.loads(volume.settings_json)
         interval_s, last_s = fields.get("backup_interval_s", INTERVAL_DEFAULT_S), fields.get("backup_last_s", 0)
         if due_only and not interval_s:

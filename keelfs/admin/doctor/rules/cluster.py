@@ -15,6 +15,7 @@ from keelfs.base.console import age_text, counted, duration_text, size_text
 from keelfs.metaserver.access.tokens import SKEW_S
 
 _ROUND_TRIP_MAX_S: Final = 0.02
+_NAMED_MAX: Final = 10
 _MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
 _OFFSET_MAX_S: Final = 2.0
 
@@ -42,7 +43,8 @@ def backups(fact: facts.Health) -> Verdicts:
     for trouble in troubles:
         yield problem(trouble.text, trouble.advice)
     if off := [one.volume for one in every if not one.interval_s]:
-        yield warning(f"backups are off for {', '.join(off)}", "keelfs volume set URL --backup-interval 1h")
+        more = f" and {len(off) - _NAMED_MAX} more" if len(off) > _NAMED_MAX else ""
+        yield warning(f"backups are off for {', '.join(off[:_NAMED_MAX])}{more}", "keelfs volume set URL --backup-interval 1h")
     if every and not troubles and not off:
         yield ok("no backup is late or has failed")
 
