@@ -9,7 +9,7 @@ from functools import cache, partial
 from typing import Final
 
 from keelfs.core import machine, quarantine, reads, volumes
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import catalog, moves
 from keelfs.core.entry import Reap
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.reads import Doomed
@@ -144,6 +144,6 @@ class BackgroundWork:
         store = self._resources.store
         held = {volume for volume, _ in quarantine.all_quarantines(store)}
         is_barred = cache(self._stores.why_barred)
-        is_moving = cache(lambda volume: not moves.may_delete(store, volume))
+        is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
         found = (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))
         return (one._replace(queued_ns=_NEVER) if is_moving(one.volume) else one for one in found)

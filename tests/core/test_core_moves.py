@@ -119,6 +119,8 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     await departure.Departure(cluster.source(source), cluster.volume).run()
     assert "later move" in cluster.move_in(source).why
     assert target.keys_of(cluster.volume) == kept
+    source.serve(e.SetPlace("vol", 2, 1, catalog.How.CLAIM))
+    assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
 
 

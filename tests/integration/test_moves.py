@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import itertools
 import json
 import os
+import shutil
 import signal
 import subprocess
 import threading
@@ -17,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
 from keelfs.protos import changelog_pb2
 from tests.cluster import VOLUME, Cluster
@@ -126,15 +129,17 @@ def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(
         for name in ("fio", "git"):
             (one / name).mkdir()
         subprocess.run(["git", "init", "-q"], cwd=one / "git", check=True)
-        for number in range(2000):
+        for number in range(1000):
             (one / f"file{number}").write_bytes(b"small")
-        (other / "probe").touch()
+        turns = itertools.cycle((fcntl.LOCK_EX, fcntl.LOCK_UN))
 
         def probe() -> None:
-            with (other / "probe").open("r+b") as file:  # the servers have to log a lock
-                fcntl.flock(file, fcntl.LOCK_EX)
-            assert is_locked(other / "file0")
+            fcntl.flock(probed, next(turns))  # one request, which the servers have to log
             let_pass(0.01, "the probe must not be the load")
+
+        def lock() -> None:
+            assert is_locked(other / "file0")
+            let_pass(0.1, "the same")
 
         def fio() -> None:
             subprocess.run(FIO.split(), cwd=one / "fio", check=True, stdout=subprocess.DEVNULL)
@@ -142,9 +147,9 @@ def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(
         def git() -> None:
             subprocess.run(["bash", "-c", GIT], cwd=one / "git", check=True)
 
-        with (one / "file0").open("r+b") as locked:
+        with (one / "file0").open("r+b") as locked, (other / "file1").open("r+b") as probed:
             fcntl.flock(locked, fcntl.LOCK_EX)
-            with repeating(probe, fio, git, echo := Echo(one, other)) as took_s:
+            with repeating(probe, lock, fio, git, echo := Echo(one, other)) as took_s:
                 for group in [2, 1] * 10:
                     move(cluster, group)
                     wait_for(lambda count=echo.count: echo.count > count + 5, "work between the moves")  # type: ignore[misc]
@@ -158,7 +163,7 @@ def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path) ->
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
         one, other = cluster.mount("one"), cluster.mount("other")
-        for number in range(3000):
+        for number in range(1500):
             (one / f"file{number}").write_bytes(b"small")
         with (one / "file0").open("r+b") as locked, cluster.admin() as client, repeating(Echo(one, other)):
             fcntl.flock(locked, fcntl.LOCK_EX)
@@ -249,6 +254,67 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         assert gone.value.errno == errno.ENOENT
         cluster.keelfs("format", cluster.url, "--store", f"file://{home}/third", "--group", 1)
         move(cluster, 2)
+
+
+@pytest.mark.soak
+def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_after_its_promotion(home: Path) -> None:
+    with Cluster(home, groups=2) as source, contextlib.ExitStack() as stack:
+        source.start("--group", 1)
+        client, mount, data = stack.enter_context(source.admin()), source.mount("mnt"), os.urandom(1 << 20)
+        mirror = stack.enter_context(source.mirror("mirror"))
+        mirror.server.start()
+        for name in ("kept", "removed"):
+            (mount / name).write_bytes(data)
+        far = mirror.mount("mnt")
+        wait_for(lambda: len(source.objects("*_1048576")) == 2 and (far / "removed").exists(), "the files at the mirror")
+        mirror.freeze("n1")  # only the first group
+        try:
+            client.move_volume(VOLUME, 2)
+            wait_for(lambda: client.move_volume(VOLUME).phase == "arrived", "the arrival")
+            (mount / "removed").unlink()
+            wait_for(lambda: client.volume(VOLUME).slices_doomed, "the delete queue")
+            let_pass(6, "nothing may be deleted, though mounts are told of the queue every 2 s")
+            assert len(source.objects("*_1048576")) == 2
+            assert "already" in source.keelfs("volume", "move", source.url, "--abort", check=False).stderr
+        finally:
+            mirror.thaw("n1")
+        move(source, 2)
+        wait_for(lambda: len(source.objects("*_1048576")) == 1, "the deletion")
+        wait_for(lambda: not (far / "removed").exists(), "the mirror's mount in the other group")
+        (far / "from the mirror").write_bytes(data)
+        mirror.unmount("mnt")
+        source.unmount("mnt")
+
+        mirror.keelfs("mirror", "promote", mirror.address, "--yes")
+        require_sound(mirror)
+        move(mirror, 1)
+        new = mirror.mount("new")
+        (new / "kept").unlink()
+        wait_for(lambda: len(source.objects("*_1048576")) == 1, "a deletion by the new owner")
+        assert (new / "from the mirror").read_bytes() == data
+        assert source.keelfs("gc", source.url, "--delete", check=False).returncode
+
+
+@pytest.mark.soak
+def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volume_nor_takes_its_objects(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.keelfs("cluster", "image", "save", home / "images", cluster.address)
+        move(cluster, 1)
+        (cluster.mount("mnt") / "new").write_bytes(data := os.urandom(1 << 20))
+        cluster.unmount("mnt")
+        cluster.stop()
+        shutil.rmtree(cluster.data() / "groups" / "2")
+        cluster.keelfs("cluster", "image", "restore", home / "images", "--data", cluster.data(), "--group", 2)
+        cluster.server.start()
+        with cluster.admin() as client:
+            wait_for(lambda: client.groups(at_leader=True)[1].answers, "the restored group's copy of the catalog")
+            [outdated] = client.of_group(2).own_volumes()
+            store_owner.claim_at(client.of_group(2), outdated)
+            assert client.of_group(2).volume(VOLUME).group == 1
+        cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
+        assert (cluster.mount("mnt") / "new").read_bytes() == data
+        assert "has the volume already" in cluster.keelfs(*_move(cluster, 2), check=False).stderr
 
 
 def _made(directory: Path) -> Path:

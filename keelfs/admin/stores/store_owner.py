@@ -73,7 +73,9 @@ _SILENT: Final = _Finding(
 def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, effort: Effort = Effort.BY_ITSELF) -> None:
     """Record this volume as the owner of its objects, unless it is already. Raises ClientError when they belong to another
     volume, and ObjectStoreError."""
-    client = client.of_volume(volume.name) if volume.group else client
+    if volume.group:  # the caller may have an old copy, which a restored or promoted Raft group has kept
+        client = client.of_volume(volume.name)
+        volume = now if (now := client.volume(volume.name)).id == volume.id else volume
     if client.mirror_status().mirrors:
         raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
     owner = _record(client, volume)

@@ -16,15 +16,26 @@ _AT_REST: Final = "here"
 _ARRIVED: Final = "arrived"
 
 
-def move(client: AdminClient, name: str, group: int, say: Callable[[str], None]) -> None:
+def move(client: AdminClient, name: str, group: int, say: Callable[[str], None], *, force: bool = False) -> None:
     """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
-    ClientError if the move is refused or aborted."""
+    ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors."""
     if (status := client.move_volume(name)).phase == _ARRIVED:
         _wait(client, name, status, say)
+    if not force and status.group != group and status.other_group != group:
+        _require_mirrors(client, name, group)
     status = _wait(client, name, client.move_volume(name, group), say)
     if status.group != group:
         why = status.aborted or "another command has moved it"
         raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")
+
+
+def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
+    """A mirror that lacks the target would drop the volume, and the copies of its data."""
+    if (count := len(client.of_volume(name).mirrors())) and len(client.of_group(group).mirrors()) < count:
+        raise ClientError(
+            f"a mirror would lose volume {name}, because it does not follow Raft group {group}; see `keelfs mirror list`. Wait "
+            "for the mirror, forget it, or move the volume with --force"
+        )
 
 
 def abort(client: AdminClient, name: str, *, force: bool) -> int:

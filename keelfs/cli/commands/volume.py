@@ -294,20 +294,22 @@ def move_volume(
     url: UrlArgument,
     group: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="The Raft group to move it to.", show_default=False)] = 0,
     abort: Annotated[bool, typer.Option("--abort", help="Abort the move that is under way.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="With --abort: stop waiting for a source that is lost.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Even if a mirror loses the volume. With --abort: stop waiting for a lost source.")
+    ] = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Move a volume to another Raft group while it is in use. The servers go on if you interrupt the command."""
     from keelfs.admin.volume import relocation
 
-    if bool(group) == abort or force > abort:
-        raise ClientError("give either --group or --abort; --force needs --abort", exit_code=ExitCode.USAGE)
+    if bool(group) == abort:
+        raise ClientError("give either --group or --abort", exit_code=ExitCode.USAGE)
     name = VolumeUrl.parse(url).volume
     with asked(url, admin_at) as client:
         if abort:
             group = relocation.abort(client, name, force=force)
         else:
-            relocation.move(client, name, group, say)
+            relocation.move(client, name, group, say, force=force)
     say(f"volume {name} is in Raft group {group}")
 
 

@@ -167,6 +167,12 @@ def home(txn: ReadTxn, name: str) -> int:
     return FIRST if listed is None else listed.group
 
 
+def is_outdated(txn: ReadTxn, volume: int) -> bool:
+    """Whether this group has a volume from before one of its moves, because it was restored. Raises CorruptState."""
+    value = txn.get(keys.volume(volume)) if exists(txn) else None
+    return value is not None and home(txn, codec.decode_volume(volume, value).name) != own_group(txn)
+
+
 def may_create(txn: ReadTxn, name: str) -> bool:
     """Whether the name is free for a new volume of this group, as far as the catalog knows (invariant G2)."""
     own = own_group(txn)
