@@ -305,7 +305,8 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
         cluster.unmount("mnt")
         cluster.stop()
         shutil.rmtree(cluster.data() / "groups" / "2")
-        cluster.keelfs("cluster", "image", "restore", home / "images", "--data", cluster.data(), "--group", 2)
+        node = "--data", cluster.data(), "--name", "n1", "--listen", cluster.address
+        cluster.keelfs("cluster", "image", "restore", home / "images", *node, "--group", 2)
         cluster.server.start()
         with cluster.admin() as client:
             wait_for(lambda: client.groups(at_leader=True)[1].answers, "the restored group's copy of the catalog")
