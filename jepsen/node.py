@@ -18,11 +18,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
+from unittest import mock
 
-from jepsen.defects import SERVER, patch
 from jepsen.programs import END_S, Program, ProgramError, is_stopped
 from keelfs.core.cluster.catalog import FIRST
 
+SERVER: Final = "server"
 _LOOK_S: Final = 0.05
 
 
@@ -106,8 +107,9 @@ def main() -> None:
             time.sleep(_LOOK_S)
         return subprocess.Popen([*wrappers, *command[command.index(SERVER) :]], **options)
 
-    patch(background, subprocess=SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL))
-    patch(group_process, _RESTART=RetryPolicy(0.5, 1.0))  # or a server that is killed often stays down for half a minute
+    mock.patch.object(background, "subprocess", SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL)).start()
+    # Otherwise a server that is killed often stays down for half a minute.
+    mock.patch.object(group_process, "_RESTART", RetryPolicy(0.5, 1.0)).start()
     sys.argv = [module, *words]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 

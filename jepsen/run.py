@@ -15,6 +15,7 @@ import itertools
 import os
 import platform
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -58,6 +59,8 @@ _QUIET_S: Final = (1.0, 3.0)  # between two faults
 _CALM_S: Final = 2.0  # before the first fault: what is normal
 _AFTER_S: Final = 2.0  # after the last one
 _STAGE_S: Final = 120.0
+#: A server that has stopped at an exception that no fault explains.
+_CRASH: Final = re.compile(r"the server failed: (?:Assertion|Attribute|Index|Key|Name|Runtime|Type|Value)Error.*")
 _GROUPS: Final = 3  # Raft groups, if several are needed
 
 
@@ -236,6 +239,13 @@ def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], No
     except (ClusterError, ProgramError, ClientError) as error:  # what worked at the begin does not work any more
         tell(f"it cannot be mended: {error}")
         course.problems.append(str(error))
+    course.problems += crashes(cluster.home)
+
+
+def crashes(logs: Path) -> list[str]:
+    """The bugs at which servers have stopped. Nothing else shows them, because the harness starts every node again."""
+    found = {f"{path.stem}: {said}" for path in logs.glob("*.log") for said in _CRASH.findall(path.read_text(errors="replace"))}
+    return sorted(found)
 
 
 def _moving(

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+#: Of each group on a node: clients, administration, other nodes. The next group's follow them.
+PORTS: Final = 3
+#: The differences between the ports of any two of a node's 64 groups.
+PORT_SHIFTS: Final = range(-63 * PORTS, 64 * PORTS, PORTS)
 #: Of an End frame, and of a refused call.
 REASON: Final = "elsewhere"
 #: Trailers of a refused call: the group's number, and its admin addresses, comma-separated.

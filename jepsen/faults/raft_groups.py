@@ -19,7 +19,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 
 MOVE: Final = "move"
-#: After the begin of a move, about as long as one of a small volume takes.
+#: After the begin of a move, as long as one of a small volume takes on a busy machine.
 _MIDDLE_S: Final = 0.6
 _BETWEEN_S: Final = 2.0
 _LOOK_S: Final = 0.1
@@ -59,7 +59,7 @@ def _move_and_kill(cluster: Cluster, rng: random.Random, whose: Callable[[_Move]
     move = _choose(cluster, cluster.admin, rng)
     leader = cluster.await_leader(whose(move))
     cluster.admin.move_volume(move.volume, move.target)
-    time.sleep(after_s := rng.random() * _MIDDLE_S)
+    time.sleep(after_s := rng.random() ** 2 * _MIDDLE_S)
     _nodes(cluster)[leader].tell_group(whose(move), signal.SIGKILL)
     return _moved(cluster, move, f", {leader} killed after {after_s:.2f} s")
 

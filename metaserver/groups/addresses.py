@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.protos import referral
 
 if TYPE_CHECKING:
     from keelfs.metaserver.resources import ServerResources
 
-PORTS: Final = 3  # clients, administration, other nodes
+PORTS: Final = referral.PORTS
 
 
 class GroupAddresses(NamedTuple):

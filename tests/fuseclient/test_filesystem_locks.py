@@ -274,3 +274,19 @@ async def test_a_lock_that_is_granted_after_the_close_is_given_back(mount: Mount
     with pytest.raises(FsError, match="EINTR"):
         await task
     assert len(mount.unlocked()) == 1
+
+
+async def test_a_lock_does_not_wait_for_an_invalidation_that_another_volume_holds_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While one Raft group was down, every lock in the mount's other volumes waited for it."""
+    mount, loop = Mount(), asyncio.get_running_loop()
+    other = mount.meta.path(b"g").ino
+    await mount.fs.io.open(other, os.O_RDONLY, USER)
+    asked, cleared = loop.create_future(), loop.create_future()
+    monkeypatch.setattr(mount.kernel, "settled", loop.create_future)
+    fh = await mount.open()
+    monkeypatch.setattr(mount.kernel, "cleared", lambda inodes: asked.set_result(set(inodes)) or cleared)
+    locking = asyncio.ensure_future(mount.set(fh, FLOCK))
+    assert await asyncio.wait_for(asked, 30) == {mount.ino, other}
+    assert not locking.done()
+    cleared.set_result(None)
+    await locking

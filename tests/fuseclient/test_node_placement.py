@@ -9,6 +9,8 @@ import pytest
 from keelfs.base.errors import ClientError
 from keelfs.client.session.placement import AUTO, FEW, LEADER, Placement
 from keelfs.client.volume_url import Address
+from keelfs.core.numbers import GROUPS_MAX
+from keelfs.protos.referral import PORT_SHIFTS
 from keelfs.protos.session_limits import CROWD
 
 NODES = tuple(Address(f"n{number}") for number in range(5))
@@ -81,3 +83,14 @@ def test_a_wish_overrides_the_size_unless_the_cluster_has_no_proxies() -> None:
     assert (named.takes_any_node, named.unmeasured(), named.better(NODES[0], is_proxied=False)) == (False, [], [])
     with pytest.raises(ClientError, match="not an address"):
         Placement("n2:x")
+
+
+def test_a_preferred_node_is_also_preferred_in_another_raft_group() -> None:
+    """The mount warned that the node is unknown, and asked the wrong group every 2 s."""
+    assert len(PORT_SHIFTS) == 2 * GROUPS_MAX - 1
+    nodes = (Address("a", 7426), Address("b", 7426), Address("b", 7618))
+    for wish, preferred in (("b:7420", nodes[1]), ("b:7612", nodes[2]), ("a:7429", nodes[0])):
+        placement = Placement(wish, session=1, nodes=nodes, leader=nodes[0])
+        assert placement.ranked() == [preferred]
+        assert not placement.names_no_node(nodes[0])
+    assert Placement("b:7421", session=1, nodes=nodes, leader=nodes[0]).names_no_node(nodes[0])

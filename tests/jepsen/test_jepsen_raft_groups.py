@@ -10,7 +10,7 @@ import pytest
 
 from jepsen.history import FAIL, NEMESIS, OK, History, Kind, Operation
 from jepsen.judge import PASS, UNDECIDED, judge
-from jepsen.run import Plan, hosts, suits
+from jepsen.run import Plan, crashes, hosts, suits
 from jepsen.workloads import junctions
 
 
@@ -90,3 +90,10 @@ def test_mixed_moves_need_both_a_move_and_another_fault() -> None:
         ).verdict
 
     assert [verdict(OK, OK), verdict(FAIL, OK), verdict(OK, FAIL)] == [PASS, UNDECIDED, UNDECIDED]
+
+
+def test_a_server_that_stops_at_a_bug_is_found(tmp_path: Path) -> None:
+    """One did so during a move, and the run passed."""
+    (tmp_path / "n1.log").write_text("keelfs: the server failed: OSError: [Errno 30] Read-only file system\n")
+    (tmp_path / "n2.log").write_text("serving\nkeelfs: the server failed: TypeError: takes 1 argument\nserving\n")
+    assert crashes(tmp_path) == ["n2: the server failed: TypeError: takes 1 argument"]

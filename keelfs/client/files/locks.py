@@ -39,6 +39,8 @@ LOCK_RECORD: Final = 0
 LAST: Final = 2**63 - 1
 #: How long a lock request waits for locks of closed handles to be released.
 CLOSING_MAX_S: Final = 5.0
+#: How long a granted lock waits for all invalidations of the kernel. After that it waits only for its volume's open files.
+_SETTLE_S: Final = 0.05
 
 
 class Key(NamedTuple):
@@ -218,8 +220,12 @@ class Locks:
             pages.put(attr.ino, version)
             kernel.invalidate_inode(attr.ino, data=True)
         settled = kernel.settled()
-        if settled is not None:
-            await settled
+        try:
+            if settled is not None:
+                await asyncio.wait_for(settled, _SETTLE_S)
+        except TimeoutError:  # a call in another volume of the mount may hold up an invalidation while its servers are down
+            if (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
+                await cleared
 
     # giving back
 

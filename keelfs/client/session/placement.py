@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.client.volume_url import Address, parse_address
+from keelfs.protos.referral import PORT_SHIFTS
 from keelfs.protos.session_limits import CROWD
 
 #: What a user may ask for, besides the address of a node.
@@ -103,11 +104,18 @@ class Placement:
         def rank(node: Address) -> tuple[bool, bool, bytes]:
             return node in far, node == self.leader and self.is_crowd, self._hash(node)
 
-        return list(dict.fromkeys(filter(None, (self._named, *sorted(reached, key=rank)))))
+        return list(dict.fromkeys(filter(None, (self._preferred(), *sorted(reached, key=rank)))))
+
+    def _preferred(self) -> Address | None:
+        """The named node, with its port in the volume's Raft group. Of several nodes on one host, that with the nearest."""
+        if (named := self._named) is None:
+            return None
+        same = [node for node in self.nodes if node.host == named.host and node.port - named.port in PORT_SHIFTS]
+        return min(same, key=lambda node: abs(node.port - named.port), default=named)
 
     def names_no_node(self, serving: Address) -> bool:
         """Whether the wish is an address that the cluster does not list, and not another name of the node that serves."""
-        return bool(self.nodes) and self._named not in (None, serving, *self.nodes)
+        return bool(self.nodes) and self._preferred() not in (None, serving, *self.nodes)
 
     def better(self, address: Address, *, is_proxied: bool) -> list[Address]:
         """The nodes to which a client at this address should move, the best one first."""
