@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import re
 from pathlib import Path
 
 import pytest
 import yaml
+
+from keelfs.raft.membership import MEMBERS_MAX
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = (ROOT / "docs/operations/sizing.md").read_text()
@@ -41,7 +44,8 @@ def test_the_rows_for_raft_groups_multiply_the_largest_one() -> None:
     for billions, groups, state, together, machines, *of_machine in rows:
         assert groups * millions == billions * 1000
         assert state == round(billions * 1e9 * stated("N bytes a file") / 2**30)
-        assert machines * together == 3 * groups
+        assert machines <= MEMBERS_MAX
+        assert together == math.ceil(3 * groups / machines)
         assert of_machine == [2 * together, memory * together, disk * together]
 
 
