@@ -73,6 +73,14 @@ def killed_worker(stage: Stage) -> list[Path]:
     return []
 
 
+def another_raft_group(stage: Stage) -> list[Path]:
+    """The volume moves there. Not in EVENTS, because it needs a stage with two Raft groups."""
+    with stage.cluster.admin() as client:
+        other = 1 if client.volume(VOLUME).group == 2 else 2
+    stage.run("volume", "move", stage.cluster.url, "--group", other)
+    return []
+
+
 def garbage_collection(stage: Stage) -> list[Path]:
     stage.run("gc", stage.cluster.url, "--delete", "--older-than", "0s", "--resume", stage.cluster.home)
     return []

@@ -163,7 +163,7 @@ def trash(place: Place) -> Check:
     gone.unlink()
 
     def check(place: Place) -> None:
-        (kept,) = (place.stage.cluster.home / "two" / ".trash").glob(f"*/0/*-{about.st_ino}-gone")
+        (kept,) = (place.stage.root / ".trash").glob(f"*/0/*-{about.st_ino}-gone")
         assert kept.read_bytes() == b"removed" * 1000
         assert os.getxattr(kept, "user.small") == b"kept"
         assert (kept.stat().st_mtime_ns, kept.stat().st_nlink) == (about.st_mtime_ns, 0)

@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 import pytest
 
 from keelfs import Volume
-from tests.cluster import Cluster
+from tests.cluster import VOLUME, Cluster
 from tests.gateway.site import Gateway, Keys
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
 from tests.transfer.lake import Lake
@@ -37,14 +37,18 @@ class Stage:
         group: bool = False,
         nodes: int = 1,
         proxied: bool = False,
+        raft_groups: int = 1,
+        attached: bool = False,
     ) -> None:
         """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group. `proxied`: there are
-        three voters and a learner, n4. That one serves the first mount, and n2 all other clients."""
+        three voters and a learner, n4. That one serves the first mount, and n2 all other clients. `attached`: both
+        mounts are of another volume, and reach this one through a junction."""
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
         self.directory = directory
-        self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied))
+        self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied), groups=raft_groups)
+        self._junction = "inner" if attached else ""
         if proxied:
             self._options += ("--prefer-node", self.cluster.place("n4").listen)
             self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen
@@ -55,8 +59,12 @@ class Stage:
     def start(self) -> None:
         self.cluster.start("--trash-days", "1")
         if not self.directory:
-            self.cluster.mount("one", *self._options)
-            self.cluster.mount("two", *self.options)
+            url = self.url("outer") if self._junction else self.cluster.url
+            if self._junction:
+                self.run("format", url, "--store", f"file://{self.cluster.home}/outer.store")
+                self.run("volume", "attach", VOLUME, f"{url}/{self._junction}")
+            self.cluster.mount("one", *self._options, url=url)
+            self.cluster.mount("two", *self.options, url=url)
             return
         (self.cluster.mount("two") / self.directory).mkdir()
         url, token = f"{self.cluster.url}/{self.directory}", self.cluster.home / "token"
@@ -64,8 +72,13 @@ class Stage:
         self.cluster.mount("one", "--token-file", token, *self._options, url=url)
 
     @property
+    def root(self) -> Path:
+        """Of the volume, on the second mount."""
+        return self.cluster.home / "two" / self._junction
+
+    @property
     def tops(self) -> tuple[Path, Path]:
-        return self.cluster.home / "one", self.cluster.home / "two" / self.directory
+        return self.cluster.home / "one" / self._junction, self.root / self.directory
 
     @functools.cached_property
     def cached(self) -> Path:

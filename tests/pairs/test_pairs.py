@@ -24,9 +24,13 @@ from tests.kernel_caches import sync_file_system
 from tests.pairs.events import (
     EVENTS,
     Event,
+    another_raft_group,
     another_store,
+    backup_and_restore,
     compaction_of_all,
     compression,
+    deep_check,
+    dump_and_load,
     failover,
     garbage_collection,
     killed_mount,
@@ -208,6 +212,26 @@ def test_events_while_everything_is_in_use_in_a_crowd(home: Path) -> None:
         stage.start()
         in_use = use_all(stage)
         for event in (killed_proxy, failover, killed_proxy, killed_mount, sync_and_back):
+            happen(stage, event, in_use)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
+def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(home: Path, directory: str) -> None:
+    with Stage(home, directory, takeover=True, group=not directory, raft_groups=2) as stage:
+        stage.start()
+        in_use = use_all(stage)
+        there = (killed_worker, garbage_collection, compaction_of_all, dump_and_load, backup_and_restore, another_store)
+        for event in (another_raft_group, *there, another_raft_group, garbage_collection, deep_check):
+            happen(stage, event, in_use)
+
+
+@pytest.mark.soak
+def test_everything_is_in_use_below_a_junction(home: Path) -> None:
+    with Stage(home, raft_groups=2, attached=True) as stage:
+        stage.start()
+        in_use = use_all(stage)
+        for event in (compression, another_raft_group, compaction_of_all, garbage_collection, another_store, deep_check):
             happen(stage, event, in_use)
 
 
