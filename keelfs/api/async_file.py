@@ -220,7 +220,7 @@ class AsyncFile:
                 if handle.files is other.files:
                     at = await handle.share(0, other, 0, size, self._client.caller())
             except FsError as error:
-                if error.errno != errno.EOPNOTSUPP:
+                if error.errno not in (errno.EOPNOTSUPP, errno.EXDEV):
                     raise
         while at < size and (data := await source.pread(PART_BYTES, at)):
             at = await self._write_at(Lent(data), at)

@@ -48,7 +48,7 @@ _PERMITTED_MAX: Final = 10_000
 
 class Client:
     """A session, with its caches and data path. Create it with `start`, on the event loop that uses it. Nothing here checks
-    permissions or resolves paths: see paths.py. `files` crosses junctions; `top`, `meta` and `parts` are those of the top volume."""
+    permissions or resolves paths: see paths.py. `files` crosses junctions; the other parts are those of the top volume."""
 
     def __init__(
         self, config: Config, meta: MetaClient, parts: DataParts, stack: contextlib.AsyncExitStack, refusal: str = ""

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.bounded import Recent
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -50,7 +51,7 @@ from keelfs.client.session.placement import AUTO
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access
 from keelfs.client.squash import Squash
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
 from keelfs.objects.cloud.bucket import Bucket
@@ -68,6 +69,7 @@ if TYPE_CHECKING:
 
 #: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
 CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
+_NODES_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,12 +202,15 @@ def cross_junctions(
 ) -> Junctions:
     """The top volume with those that are attached to it. They get its options, but no cache group and no data processes.
     `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what callers use for it."""
+    nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # of the Raft groups that have answered
 
     async def start(volume: str) -> VolumeClient:
         if refusal:
             raise ClientError(f"{refusal}; use {replace(config.url, volume=volume, subdir=b'')}", exit_code=ExitCode.USAGE)
         async with contextlib.AsyncExitStack() as own_stack:
-            meta = await top.meta.connect_beside(volume)
+            meta = await top.meta.connect_beside(volume, nodes.keys())
+            for node in meta.dialer.placement.nodes:
+                nodes.put(node, True)
             keep_session(meta, config.access, own_stack)
             own = replace(config, url=meta.url, group=None, data_processes=0, shares=parts.data.transfers)
             only_reads = read_only or meta.terms.read_only

@@ -475,14 +475,19 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     await volume.rmdir(inner)
 
     async def _rename(self, path1: str, path2: str) -> bool:
-        """False if the paths have different connections."""
+        """False if the paths have different connections or volumes."""
         top = await self._volumes.top(path2, changes=True)
         async with self._at(path1, changes=True) as (volume, inner):
             if volume is not top.volume:
                 return False
             await volume.lstat(inner)  # before a directory is created for it
             await volume.makedirs(posixpath.dirname(top.inner(path2)), exist_ok=True)
-            await volume.rename(inner, top.inner(path2))
+            try:
+                await volume.rename(inner, top.inner(path2))
+            except OSError as error:
+                if error.errno != errno.EXDEV:
+                    raise
+                return False
         return True
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import json
@@ -9,6 +10,8 @@ import os
 import signal
 import stat
 import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -56,9 +59,9 @@ class Site:
         assert done.returncode
         return done.stderr
 
-    def sessions(self, volume: str) -> int:
+    def sessions(self, *names: str) -> int:
         with self.cluster.admin() as client:
-            return sum(one.volume == volume for one in client.of_group(2).status().sessions)
+            return sum(one.volume in names for one in client.of_group(2).status().sessions)
 
     def sh(self, script: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(["bash", "-ec", script], cwd=self.here, capture_output=True, text=True, check=False, timeout=120)
@@ -79,6 +82,16 @@ def site(two_groups: Cluster) -> Site:
     here = two_groups.mountpoint / f"t{next(_numbers)}"
     here.mkdir()
     return Site(two_groups, here)
+
+
+@contextlib.contextmanager
+def frozen(pid: int | None) -> Iterator[None]:
+    assert pid is not None
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def errno_of(call: Callable[..., object], *arguments: object) -> int | None:
@@ -183,16 +196,10 @@ def test_cycles_twice_attached_and_destroyed_volumes_fail_only_their_junction(si
 
 def test_a_volume_that_hangs_blocks_only_calls_below_its_junction(site: Site) -> None:
     site.attach("j")
-    pid = site.cluster.group_pid("n1", 2)
-    assert pid is not None
-    os.kill(pid, signal.SIGSTOP)
-    with ThreadPoolExecutor() as pool:
-        try:
-            below = pool.submit(errno_of, os.listdir, site.here / "j")
-            site.sh("for i in $(seq 50); do mkdir $i; done; ls -f")
-            assert not below.done()
-        finally:
-            os.kill(pid, signal.SIGCONT)
+    with ThreadPoolExecutor() as pool, frozen(site.cluster.group_pid("n1", 2)):
+        below = pool.submit(errno_of, os.listdir, site.here / "j")
+        site.sh("for i in $(seq 50); do mkdir $i; done; ls -f")
+        assert not below.done() or below.result() == errno.EHOSTDOWN
     wait_for(lambda: errno_of(os.listdir, site.here / "j") == 0, "the volume", every_s=0.1)
 
 
@@ -265,16 +272,19 @@ def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pyte
     files.pipe_file(f"{site.url}/b/d/new", b"new")
     assert files.cat_file(f"{site.url}/a@s/f") == b"one two"
     assert [path.rpartition("/")[2] for path in files.find(site.url)] == ["f", "new"]
+    files.mv(f"{site.url}/b/d", f"{site.url}/moved", recursive=True)
+    assert files.cat_file(f"{site.url}/moved/new") == b"new"
     files.disconnect()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param(("--driver", "pyfuse3"), marks=pytest.mark.soak),
-        pytest.param(("--passthrough", "64MiB"), marks=pytest.mark.soak),
-        pytest.param(("--data-processes", 1), marks=pytest.mark.soak),
-        pytest.param(("--consistency", "strong"), marks=pytest.mark.soak),
+        ("--driver", "pyfuse3"),
+        ("--passthrough", "64MiB"),
+        ("--data-processes", 1),
+        ("--consistency", "strong"),
         ("--squash", "all"),
     ],
     ids=lambda options: options[0],
@@ -290,9 +300,105 @@ def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object
     assert (site.here / "j/f").stat().st_uid == (65534 if "--squash" in options else 0)
 
 
+@pytest.mark.soak
 def test_a_mount_with_takeover_refuses_to_cross(site: Site) -> None:
     name = site.attach("j")
     other = site.cluster.mount("other", "--takeover", url=site.url)
     assert errno_of(os.listdir, other / "j") == errno.EOPNOTSUPP
     assert f"crosses no junction; use {site.cluster.url_of(name)}" in site.cluster.log("other")
     site.cluster.unmount("other")
+    assert f"use a URL of volume '{name}'" in site.refusal("mount", "--takeover", f"{site.url}/j", other)
+
+
+def test_a_grant_does_not_reach_below_a_junction(site: Site) -> None:
+    site.attach("j")
+    token = site.cluster.home / "bob.token"
+    site.cluster.keelfs("grant", "add", "bob", site.url)
+    site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token)
+    with keelfs.Volume(site.url, token_file=token) as volume:
+        assert [one.name for one in volume.scandir("/")] == ["j"]
+        assert errno_of(volume.listdir, "j") == errno.EACCES
+    assert errno_of(lambda: keelfs.Volume(f"{site.url}/j", token_file=token)) == errno.EACCES
+
+
+@pytest.mark.soak
+def test_an_encrypted_volume_needs_its_key(site: Site) -> None:
+    key = site.cluster.home / "volume.key"
+    site.cluster.keelfs("volume", "key", "create", key)
+    site.attach("a", "--key-file", key)
+    assert errno_of(os.listdir, site.here / "a") == errno.ENOKEY
+    for path, options in (("b", ("--key-file", key)), ("plain", ())):
+        site.cluster.keelfs("volume", "attach", site.volume(*options), f"{site.url}/a/{path}")
+    with keelfs.Volume(f"{site.url}/a", key_file=key) as volume:
+        volume.write_bytes("b/f", b"secret" * 9999)
+        assert errno_of(volume.write_bytes, "plain/f", b"secret") == errno.ENOKEY
+    with keelfs.Volume(f"{site.url}/a", key_file=key) as volume:
+        assert volume.read_bytes("b/f") == b"secret" * 9999
+
+
+@pytest.mark.soak
+def test_work_in_an_attached_volume_goes_on_while_the_first_group_hangs(site: Site) -> None:
+    site.attach("j")
+    inside = os.open(site.here / "j", os.O_DIRECTORY)
+    with frozen(site.cluster.server.pid):
+        until_s = time.monotonic() + 12  # longer than the lease on the caches
+        while time.monotonic() < until_s:
+            os.close(os.open("f", os.O_CREAT | os.O_SYNC | os.O_WRONLY, dir_fd=inside))
+            os.unlink("f", dir_fd=inside)
+    os.close(inside)
+
+
+@pytest.mark.soak
+def test_junctions_and_open_files_outlast_moves(site: Site) -> None:
+    outer, inner = site.attach("a"), site.attach("a/b")
+    with (site.here / "a/b/f").open("wb", buffering=0) as file:
+        for name in (outer, inner):
+            file.write(b"x")
+            site.cluster.keelfs("volume", "move", site.cluster.url_of(name), "--group", 1)
+            os.fsync(file.fileno())
+    with keelfs.Volume(site.url) as volume:
+        assert volume.read_bytes("a/b/f") == b"xx"
+    assert site.json("volume", "junctions", f"{site.url}/a") == [{"path": "b", "volume": inner}]
+
+
+@pytest.mark.soak
+def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site) -> None:
+    with ThreadPoolExecutor(2) as pool:
+        names = [*pool.map(site.attach, map(str, range(volumes.OPEN_MAX + 4)))]
+    site.sh("ls -l; for d in *; do head -c 5M /dev/urandom | tee $d/f > $d/g & done; wait; for d in *; do cmp $d/f $d/g; done")
+    site.sh("ls -l */")
+    wait_for(lambda: site.sessions(*names) <= volumes.OPEN_MAX, "idle sessions to end", every_s=0.5)
+    print(
+        "PROC",
+        [
+            line
+            for line in Path(f"/proc/{site.cluster.mounts['mnt'].pid}/status").read_text().splitlines()
+            if line.startswith(("Thr", "VmRSS", "VmHWM"))
+        ],
+    )
+
+
+@pytest.mark.soak
+def test_a_live_watch_and_a_forked_reader_cross_junctions(site: Site) -> None:
+    name = site.attach("j")
+    words = [sys.executable, "-m", "keelfs", "watch", site.url, "--cross-junctions"]
+    with (log := site.cluster.home / "watch.log").open("w") as out, subprocess.Popen(words, stdout=out) as watch:
+        try:
+            wait_for(
+                lambda: (
+                    site.sh("date > f; date > j/f")
+                    and {f"{name}:/f", f"test:/{site.here.name}/f"} <= {*log.read_text().split()}
+                ),
+                every_s=0.5,
+            )
+        finally:
+            watch.terminate()
+    program = """if True:
+        import keelfs, os, sys
+        file = keelfs.Volume(sys.argv[1]).open("j/f", "rb")
+        if os.fork():
+            sys.exit(os.wait()[1] != 0)
+        print(file.read().decode(), end="")
+    """
+    read = subprocess.run([sys.executable, "-c", program, site.url], capture_output=True, text=True, check=True)
+    assert read.stdout == (site.here / "j/f").read_text()

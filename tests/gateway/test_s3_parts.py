@@ -12,7 +12,7 @@ import pytest
 
 from keelfs.core.model import XATTR_VALUE_MAX
 from keelfs.gateway.record import parts_of
-from tests.gateway.site import PART, refused, upload_parts
+from tests.gateway.site import PART, Keys, keys_of, refused, upload_parts
 
 pytestmark = pytest.mark.fuse
 DATA = random.Random(0).randbytes(PART + 1)
@@ -78,3 +78,22 @@ def test_the_parts_of_any_upload_leave_room_for_its_headers() -> None:
     assert parts_of([PART] * 9999 + [1]) == ((PART, 9999), (1, 1))
     for count in (2000, 10_000):
         assert len(json.dumps(parts_of((5 << 30) - at for at in range(count)), separators=(",", ":"))) < XATTR_VALUE_MAX // 2
+
+
+def test_uploads_and_copies_cross_a_junction(keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
+    """The parts wait in the bucket's own volume, so they cannot be shared with the object."""
+    cluster = keys.cluster
+    cluster.keelfs("format", cluster.url_of(bucket), "--store", cluster.store)
+    cluster.keelfs("volume", "attach", bucket, folder / "j")
+    cluster.keelfs("grant", "add", "team", folder / "j")
+    s3.complete_multipart_upload(**upload_parts(s3, bucket, "j/d/k", DATA[:PART], b"end"))
+    s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/j/d/k")
+    for body in (b"old", b"new"):
+        s3.put_object(Bucket=bucket, Key="j/small", Body=body)
+    assert (folder / "j/d/k").read_bytes() == (folder / "copy").read_bytes() == DATA[:PART] + b"end"
+    assert keys_of(s3, bucket) == ["copy", "j/d/k", "j/small"]
+    assert s3.get_object(Bucket=bucket, Key="j/small")["Body"].read() == b"new"
+    for key in ("j/d/k", "j/small", "copy"):
+        s3.delete_object(Bucket=bucket, Key=key)
+    assert (folder / "j").is_dir()
+    cluster.keelfs("grant", "revoke", "team", folder / "j")

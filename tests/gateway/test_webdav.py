@@ -184,3 +184,17 @@ def test_the_answer_to_a_propfind_is_bounded(monkeypatch: pytest.MonkeyPatch) ->
     assert len(file.get_properties("named", name_list=["{DAV:}a", "{DAV:}b"] * 9)) == 2
     with pytest.raises(DAVError, match="507"):
         file.get_properties("named", name_list=["{DAV:}a", "{DAV:}b"])
+
+
+@pytest.mark.soak
+def test_a_move_across_a_junction_copies(keys: Keys, ask: Any, folder: Path, bucket: str) -> None:
+    cluster = keys.cluster
+    cluster.keelfs("format", cluster.url_of(bucket), "--store", cluster.store)
+    cluster.keelfs("volume", "attach", bucket, folder / "j")
+    cluster.keelfs("grant", "add", "team", folder / "j")
+    (folder / "d").mkdir()
+    (folder / "d/k").write_bytes(b"data")
+    assert ask("MOVE", "d", Destination=f"/{bucket}/j/d")[0] == 201
+    assert (folder / "j/d/k").read_bytes() == b"data"
+    assert not (folder / "d").exists()
+    cluster.keelfs("grant", "revoke", "team", folder / "j")

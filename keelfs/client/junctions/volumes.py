@@ -31,6 +31,7 @@ from keelfs.core.inode.junctions import TARGET
 OPEN_MAX: Final = 32
 IDLE_S: Final = 300.0
 RETRY_S: Final = 1.0  # calls get the error of a failed opening for so long
+_LOOK_S: Final = 5.0
 #: Not ENOENT for a missing volume: rsync and rm would take that for a file that has just been removed.
 _ERRNO: Final[dict[int, int]] = {
     ExitCode.NO_VOLUME: errno.ENXIO,
@@ -198,15 +199,14 @@ class AttachedVolumes:
             client = await self._start(volume.name)
         except (ClientError, FsError) as error:
             asyncio.get_running_loop().call_later(RETRY_S, setattr, volume, "opening", None)
-            return error if isinstance(error, FsError) else FsError(_ERRNO.get(error.exit_code, errno.EIO), str(error))
+            return error if isinstance(error, FsError) else FsError(_errno_of(error), str(error))
         client.files.cache.handles.begin_at(next(self._openings) * _HANDLES, above=0)
         volume.client = self.open[volume] = client
         volume.root, volume.opening, volume.used_s = client.files.root, None, time.monotonic()
         if self.kernel is not None:
             client.operations.attach_kernel(VolumeKernel(self, self.kernel, volume))
-        for idle in self._idle()[: max(len(self.open) - OPEN_MAX, 0)]:
-            self._close(idle)
-        self._watching = self._watching or asyncio.create_task(self._close_idle())
+        self._close_idle()
+        self._watching = self._watching or asyncio.create_task(self._watch())
         return None
 
     def _idle(self) -> list[Volume]:
@@ -219,12 +219,16 @@ class AttachedVolumes:
         ]
         return sorted(found, key=lambda volume: volume.used_s)
 
-    async def _close_idle(self) -> None:
-        while True:
-            await asyncio.sleep(IDLE_S / 10)
-            for volume in self._idle():
-                if time.monotonic() > volume.used_s + IDLE_S:
-                    self._close(volume)
+    def _close_idle(self) -> None:
+        for volume in self._idle():
+            if len(self.open) > OPEN_MAX or time.monotonic() > volume.used_s + IDLE_S:
+                self._close(volume)
+
+    async def _watch(self) -> None:
+        while self.open:
+            await asyncio.sleep(_LOOK_S)
+            self._close_idle()
+        self._watching = None
 
     def _close(self, volume: Volume) -> None:
         volume.client, volume.closing = None, asyncio.create_task(self._end(volume, self.open.pop(volume)))
@@ -256,6 +260,10 @@ class AttachedVolumes:
         """Wait for the volumes that are being closed."""
         if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
             await asyncio.wait(closing)
+
+
+def _errno_of(error: ClientError) -> int:
+    return errno.ENOKEY if error.errno == errno.ENOKEY else _ERRNO.get(error.exit_code, errno.EIO)
 
 
 class VolumeKernel:

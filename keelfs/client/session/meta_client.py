@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Protocol, Self
 
 from keelfs.base.clock import Clock, LoopClock
@@ -37,7 +37,7 @@ from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.session.visibility import Visibility
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -161,10 +161,11 @@ class MetaClient:
         await client.connector.start()
         return client
 
-    async def connect_beside(self, volume: str) -> MetaClient:
-        """Attach to another volume of the cluster, with the same options. Raises ClientError."""
+    async def connect_beside(self, volume: str, others: Iterable[Address] = ()) -> MetaClient:
+        """Attach to another volume of the cluster, with the same options. `others`: nodes of other Raft groups, in case this
+        one is down. Raises ClientError."""
         dialer = self.dialer
-        url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes))), volume)
+        url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
         node = dialer.placement.wish
         return await MetaClient.connect(
             url, self._name, access=dialer.access, options=self._options, router=self._make_router, node=node

@@ -64,8 +64,22 @@ async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> 
     return old is not None
 
 
-async def move(tree: Tree, source: Names, target: Names, *, replace: bool) -> None:
-    await tree.move(await parent_of(tree, source), source[-1], await parent_of(tree, target), target[-1], replace=replace)
+async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace: bool) -> None:
+    """Across a junction, copy and then remove."""
+
+    async def condition(old: Attr | None) -> None:
+        if old is not None and not replace:
+            raise FsError(errno.EEXIST)
+
+    try:
+        await tree.move(await parent_of(tree, source), source[-1], await parent_of(tree, target), target[-1], replace=replace)
+    except FsError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        if target[: len(source)] == source:
+            raise FsError(errno.EINVAL, "the source holds the destination") from error
+        await copy(tree, attr, target, condition, deep=True)
+        await remove(tree, source, attr)
 
 
 async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:

@@ -48,7 +48,7 @@ _STATUS: Final = {
     errno.ENOENT: 404,
     **dict.fromkeys((errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY), 409),
     errno.EEXIST: 412,
-    **dict.fromkeys((errno.EAGAIN, errno.EBUSY, errno.ESTALE, errno.ENOTCONN), 503),
+    **dict.fromkeys((errno.EAGAIN, errno.EBUSY, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN), 503),
     **dict.fromkeys((errno.EDQUOT, errno.ENOSPC, errno.E2BIG, errno.EFBIG), 507),
 }
 
@@ -142,7 +142,7 @@ class _Resource:
 
     def handle_move(self, dest_path: str) -> bool:
         tree, target = self.provider.tree, _names(dest_path)
-        self._to(target, lambda: changes.move(tree, _names(self.path), target, replace=self._may_replace))
+        self._to(target, lambda: changes.move(tree, _names(self.path), self.attr, target, replace=self._may_replace))
         self.remove_all_locks(recursive=True)
         return True
 
