@@ -368,14 +368,6 @@ def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site) -> None:
     site.sh("ls -l; for d in *; do head -c 5M /dev/urandom | tee $d/f > $d/g & done; wait; for d in *; do cmp $d/f $d/g; done")
     site.sh("ls -l */")
     wait_for(lambda: site.sessions(*names) <= volumes.OPEN_MAX, "idle sessions to end", every_s=0.5)
-    print(
-        "PROC",
-        [
-            line
-            for line in Path(f"/proc/{site.cluster.mounts['mnt'].pid}/status").read_text().splitlines()
-            if line.startswith(("Thr", "VmRSS", "VmHWM"))
-        ],
-    )
 
 
 @pytest.mark.soak
@@ -402,3 +394,33 @@ def test_a_live_watch_and_a_forked_reader_cross_junctions(site: Site) -> None:
     """
     read = subprocess.run([sys.executable, "-c", program, site.url], capture_output=True, text=True, check=True)
     assert read.stdout == (site.here / "j/f").read_text()
+
+
+@pytest.mark.soak
+def test_a_mount_at_a_mirror_crosses_junctions(home: Path) -> None:
+    with Cluster(home) as source:
+        site = Site(source, source.start_mounted())
+        source.keelfs("format", source.url_of("inner"), "--store", source.store)
+        source.keelfs("volume", "attach", "inner", site.here / "j")
+        (site.here / "j/f").write_text("source")
+        with source.mirror("mirror") as mirror:
+            mirror.server.start()
+            there = mirror.mount("mnt", "--consistency", "strong")
+            assert (there / "j/f").read_text() == "source"
+            (there / "j/g").write_text("mirror")
+            assert (site.here / "j/g").read_text() == "mirror"
+
+
+@pytest.mark.soak
+def test_a_restored_backup_has_the_junctions_of_its_last_increment(site: Site) -> None:
+    outer, run = site.attach("a"), site.cluster.keelfs
+    url = site.cluster.url_of(outer)
+    site.attach("a/old")
+    run("volume", "backup", "run", url)
+    run("volume", "detach", site.here / "a/old")
+    inner = site.attach("a/new")
+    run("volume", "backup", "run", url)
+    store, restored = site.json("volume", "show", url)["settings"]["store"], site.cluster.url_of("restored")
+    run("volume", "backup", "restore", store, restored, "--volume", outer)
+    assert site.json("volume", "junctions", restored) == [{"path": "new", "volume": inner}]
+    run("fsck", restored)
