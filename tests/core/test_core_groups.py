@@ -56,7 +56,7 @@ def test_every_operation_takes_numbers_of_its_own_group() -> None:
     made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0), 0))
     world.do(e.Unlink(world.root, b"f", e.Cred(0, 0)))
     leased = {kind: world.do(e.LeaseIds(kind, 1 << 20)).first for kind in (e.LEASE_INODES, e.LEASE_SLICES)}
-    inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(made.ino))]
+    inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(made.ino + 1))]
     assert inodes, "the trash has made directories"
     taken = {
         keys.NEXT_VOLUME: [loaded],
