@@ -7,6 +7,7 @@ A new group logs JoinCatalog after its first copy. Until then it admits only nod
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
@@ -64,7 +65,8 @@ class Copy(Catalog):
         try:
             await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
         except CallFailed as error:
-            if op.how == How.RELEASE:  # the first group may still have the place, so a survey must find it again
+            # The first group may still have the place, so a survey must find it again. EEXIST says that it has not.
+            if op.how == How.RELEASE and error.errno != errno.EEXIST:
                 await self._writes.call(ops.SetPlace(op.name, op.group, op.moves, How.CLAIM))
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error

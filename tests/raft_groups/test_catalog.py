@@ -102,6 +102,27 @@ async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monk
         await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", Place(2))])
 
 
+async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With that place, group 2 would create a volume of a name that is free in the first group (invariant G2)."""
+    async with groups(tmp_path, 2) as cluster:
+        server = cluster.sites[2].server
+        assert server.leader_state is not None
+        copy = server.leader_state.catalog
+        call = copy.calls.call
+
+        async def twice(group: int, method: str, request: object, timeout_s: float) -> object:
+            if method == "SetPlace":
+                await call(group, method, request, timeout_s)
+                await cluster.create("later", 2)  # so the poll has brought the release
+            return await call(group, method, request, timeout_s)
+
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
+        await until(lambda: catalog.place(server.store, "abandoned"))
+        monkeypatch.setattr(copy.calls, "call", twice)
+        await copy.settle("abandoned")
+        assert not catalog.may_create(server.store, "abandoned")
+
+
 async def test_the_other_groups_work_while_the_first_is_down(tmp_path: Path) -> None:
     async with groups(tmp_path, 3) as cluster:
         await cluster.create("a", 2)
