@@ -40,7 +40,7 @@ class MoveAdmin(GroupAdmin):
         elif request.group:
             await self._begin(leader_state, volume, request.group, call.identity)
         move, departure = moves.find(self._txn, volume.id), leader_state.moving.departures.get(volume.id)
-        reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.name.lower(), aborted=move.why)
+        reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.word, aborted=move.why)
         reply.other_group = move.group if move.is_under_way else 0
         if departure is not None:
             reply.keys_sent, reply.trouble = departure.sent, departure.trouble

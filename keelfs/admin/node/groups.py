@@ -234,9 +234,8 @@ def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
             if not takers:
                 raise ClientError("no other Raft group answers")
             status = client.move_volume(volume.name)
-            is_leaving = status.group == group and status.phase in ("copying", "fenced")  # after an interrupted command
-            target = status.other_group if is_leaving else min(takers, key=burden).number
             if status.group == group:
+                target = relocation.destination(status) or min(takers, key=burden).number  # it may be leaving already
                 tell(f"moving volume {volume.name} to Raft group {target}")
                 relocation.move(client, volume.name, target, tell)
         except ClientError as error:

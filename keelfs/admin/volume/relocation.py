@@ -8,20 +8,26 @@ from typing import Final
 
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.core.cluster.moves import Phase
 from keelfs.protos import admin_pb2
 
 _POLL_S: Final = 0.1
 _REPORT_S: Final = 5.0
-_AT_REST: Final = "here"
-_ARRIVED: Final = "arrived"
+_AT_REST: Final = Phase.HERE.word
+_ARRIVED: Final = Phase.ARRIVED.word
+
+
+def destination(status: admin_pb2.MoveStatus) -> int:
+    """The Raft group for which the volume is leaving; 0 if it is not leaving."""
+    return status.other_group if status.phase in (Phase.COPYING.word, Phase.PAUSED.word) else 0
 
 
 def move(client: AdminClient, name: str, group: int, say: Callable[[str], None], *, force: bool = False) -> None:
     """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
     ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors."""
     if (status := client.move_volume(name)).phase == _ARRIVED:
-        _wait(client, name, status, say)
-    if not force and status.group != group and status.other_group != group:
+        status = _wait(client, name, status, say)
+    if not force and group not in (status.group, destination(status)):
         _require_mirrors(client, name, group)
     status = _wait(client, name, client.move_volume(name, group), say)
     if status.group != group:

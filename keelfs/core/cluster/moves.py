@@ -34,6 +34,11 @@ class Phase(enum.IntEnum):
     DISCARDING = 7  # the keys of an earlier attempt are being removed
     GONE = 8
 
+    @property
+    def word(self) -> str:
+        """As in MoveStatus.phase."""
+        return self.name.lower()
+
 
 class Ticket(NamedTuple):
     """Orders all attempts to move a volume: by its completed moves, and then by a number that its source raises."""

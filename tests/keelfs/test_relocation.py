@@ -1,0 +1,39 @@
+"""What the commands make of a move's phases. tests/integration/test_moves.py has real servers."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.admin.node import groups
+from keelfs.admin.volume import relocation
+from keelfs.base.errors import ClientError
+from keelfs.core.cluster.moves import Phase
+from keelfs.protos.admin_pb2 import MoveStatus, RaftGroup, Volume
+
+
+def status(phase: Phase, group: int, other_group: int = 0) -> MoveStatus:
+    return MoveStatus(phase=phase.word, group=group, other_group=other_group)
+
+
+@pytest.mark.parametrize(("phase", "target"), [(Phase.COPYING, 3), (Phase.PAUSED, 3), (Phase.ARRIVED, 1)])
+def test_a_repeated_drain_lets_a_leaving_volume_keep_its_target(
+    monkeypatch: pytest.MonkeyPatch, phase: Phase, target: int
+) -> None:
+    client = Mock()
+    client.groups.return_value = [RaftGroup(number=number, answers=True, volumes=number) for number in (1, 2, 3)]
+    client.of_group(2).own_volumes.side_effect = [[Volume(name="v")], []]
+    client.move_volume.return_value = status(phase, 2, 3)
+    monkeypatch.setattr(relocation, "move", move := Mock())
+    groups.drain(client, 2, print)
+    move.assert_called_once_with(client, "v", target, print)
+
+
+def test_a_move_back_to_the_group_that_a_volume_has_just_left_checks_the_mirrors() -> None:
+    client = Mock()
+    client.move_volume.side_effect = [status(Phase.ARRIVED, 2, 1), status(Phase.HERE, 2), status(Phase.HERE, 1)]
+    client.of_volume("v").mirrors.return_value = ["one"]
+    client.of_group(1).mirrors.return_value = []
+    with pytest.raises(ClientError, match="a mirror would lose volume v"):
+        relocation.move(client, "v", 1, print)
