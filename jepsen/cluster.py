@@ -41,6 +41,7 @@ from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.cluster.moves import Phase
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import make_client
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
 
 PORTS: Final = (7420, 7421, 7422)  # clients, administration, other nodes
 STORE: Final = "store"  # a host
-AT_REST: Final = "here"  # the phase of a volume that does not move
+AT_REST: Final = Phase.HERE.word  # the phase of a volume that does not move
 _LOOK_S: Final = 0.1
 
 

@@ -140,7 +140,7 @@ class AdminClient:
             channel.close()
 
     def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False) -> AdminClient:
-        """A client for another cluster, with the same certificate."""
+        """A client for another cluster or Raft group, with the same certificate."""
         files = self._access.tls.files if self._access.tls else None
         return AdminClient(addresses, self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
 
@@ -239,8 +239,7 @@ class AdminClient:
         own = reply.volumes[0].group if reply.volumes else 0
         others = [client for number, client in self.each_group().items() if number != own]
         with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
-            found = itertools.chain(reply.volumes, *pool.map(AdminClient.own_volumes, others))
-        return sorted({one.id: one for one in found}.values(), key=lambda one: one.name)
+            return joined_volumes([reply.volumes, *pool.map(AdminClient.own_volumes, others)])
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
         """Those of this client's Raft group."""
@@ -734,6 +733,11 @@ class AdminClient:
             return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
         why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
         return ClientError(why, exit_code=ExitCode.DENIED)
+
+
+def joined_volumes(lists: Iterable[Iterable[admin_pb2.Volume]]) -> list[admin_pb2.Volume]:
+    """The lists of several Raft groups as one, by name. A volume that moves meanwhile may be in two of them, or in none."""
+    return sorted({one.id: one for listed in lists for one in listed}.values(), key=lambda one: one.name)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

@@ -91,6 +91,5 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
             elif has_backups:  # the new volume writes below another prefix
                 sharing.declare(opened, origin.prefix, sharing.BACKUPS, sharing.EVERY_SLICE)
-        client = client.of_volume(name)
         store_owner.claim(client, client.volume(name), opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
     return begun

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from keelfs.admin_client import AdminClient
+from keelfs.admin_client import AdminClient, joined_volumes
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
@@ -48,11 +48,11 @@ class Gathered(Generic[T_co]):
     def require_all(self, what: str) -> None:
         """For a command that has shown `value`. Raises ClientError with the exit code PARTIAL."""
         if self.missing:
-            why = f"the {what} of {named(self.missing)} are missing; see `keelfs status`. {self.notes()[0]}"
+            why = f"the {what} of {in_words(self.missing)} are missing; see `keelfs status`. {self.notes()[0]}"
             raise ClientError(why, exit_code=ExitCode.PARTIAL)
 
 
-def named(numbers: Collection[int]) -> str:
+def in_words(numbers: Collection[int]) -> str:
     return f"Raft group{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers))}"
 
 
@@ -148,6 +148,4 @@ def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_p
 
 
 def by_name(lists: Gathered[dict[int, list[admin_pb2.Volume]]]) -> Gathered[list[admin_pb2.Volume]]:
-    """Two groups can both list a volume that has moved between their answers."""
-    found = {one.id: one for listed in lists.value.values() for one in listed}
-    return Gathered(sorted(found.values(), key=lambda one: one.name), lists.missing)
+    return Gathered(joined_volumes(lists.value.values()), lists.missing)

@@ -353,7 +353,7 @@ def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem,
     for number, problems in by_group:
         for one in problems:
             found.setdefault((one.kind, one.subject) if one.kind in _OF_MACHINE else one, (one, []))[1].append(number)
-    return tuple([replace(one, text=f"{all_groups.named(sorted(numbers))}: {one.text}") for one, numbers in found.values()])
+    return tuple([replace(one, text=f"{all_groups.in_words(sorted(numbers))}: {one.text}") for one, numbers in found.values()])
 
 
 def summary(view: ClusterView) -> str:

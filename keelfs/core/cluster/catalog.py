@@ -188,7 +188,7 @@ def set_place(txn: WriteTxn, _ctx: Context, op: SetPlace) -> Result:
     if op.how != How.COPY:
         here, listed = local_place(txn, op.name), place(txn, op.name)
         holder = listed or here
-        if op.how == How.CLAIM and holder not in (None, new) and holder is not None and holder.moves >= new.moves:
+        if op.how == How.CLAIM and holder is not None and holder != new and holder.moves >= new.moves:
             raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
         if op.how == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
             raise FsError(errno.EEXIST, "the name is in use again")

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any, Final
 
+from keelfs.admin.node.groups import add_up_to
 from keelfs.admin.stores import store_owner
 from keelfs.admin.volume import formatting
 from keelfs.admin_client import AdminClient
@@ -108,9 +109,9 @@ async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> N
                 f"the StatefulSet {addresses.NAME} still has old pods, so no Raft group was added; check its pods"
             )
         await asyncio.sleep(1)
-    for number in range(known + 1, count + 1):
-        await asyncio.to_thread(cluster.set_group, number)
-        say(f"added Raft group {number}")
+    if known < count:
+        await asyncio.to_thread(add_up_to, cluster, count)
+        say(f"the cluster now has {count} Raft groups")
 
 
 def _is_updated(found: api.Json | None) -> bool:
