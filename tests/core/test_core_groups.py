@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import random
 
 import pytest
@@ -35,7 +36,7 @@ def test_groups_never_give_the_same_number(key: bytes, seed: int) -> None:
         txn.put(key, codec.encode_counter(first + count + rng.choice((0, 0, rng.randrange(100 * width)))))
         given.append((first, first + count))
     given.sort()
-    assert all(end <= following for (_, end), (following, _) in zip(given, given[1:], strict=False))
+    assert all(end <= following for (_, end), (following, _) in itertools.pairwise(given))
 
 
 def test_a_range_that_fits_no_stripe_is_refused_only_with_groups() -> None:
