@@ -222,7 +222,8 @@ class Locks:
         settled = kernel.settled()
         try:
             if settled is not None:
-                await asyncio.wait_for(settled, _SETTLE_S)
+                async with asyncio.timeout(_SETTLE_S):
+                    await settled
         except TimeoutError:  # a call in another volume of the mount may hold up an invalidation while its servers are down
             if (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
                 await cleared
