@@ -43,6 +43,8 @@ class Clients:
     def find_groups(self, connect: all_groups.Connect) -> Sequence[admin_pb2.RaftGroup]:
         """`groups`, after asking again if they are old."""
         is_old = time.monotonic() >= self._groups_until_s
+        if is_old and self.groups:  # if the first group hangs, only this caller waits for it
+            self._groups_until_s = time.monotonic() + _GROUPS_S
         if is_old and (found := all_groups.find(self.addresses, connect, self.groups)) is not None:
             self.groups, self._groups_until_s = found, time.monotonic() + _GROUPS_S
         return self.groups
