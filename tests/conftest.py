@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, settings
 # garbage. A child with threads cannot enter a new user namespace. gRPC reads this when the imports below load it.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
+import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
 from tests import groups
 from tests.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.zygote import REAL, zygote
