@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.admin.node import local_plan
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
 from keelfs.protos import changelog_pb2
@@ -297,7 +298,7 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
 
 @pytest.mark.soak
 def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volume_nor_takes_its_objects(home: Path) -> None:
-    with Cluster(home, groups=2) as cluster:
+    with Cluster(home, groups=2, plan=local_plan.make_cluster(home, 1, 3)) as cluster:
         cluster.start("--group", 2)
         cluster.keelfs("cluster", "image", "save", home / "images", cluster.address)
         move(cluster, 1)
@@ -305,8 +306,7 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
         cluster.unmount("mnt")
         cluster.stop()
         shutil.rmtree(cluster.data() / "groups" / "2")
-        node = "--data", cluster.data(), "--name", "n1", "--listen", cluster.address
-        cluster.keelfs("cluster", "image", "restore", home / "images", *node, "--group", 2)
+        cluster.keelfs("cluster", "image", "restore", home / "images", "--data", cluster.data(), "--group", 2)
         cluster.server.start()
         with cluster.admin() as client:
             wait_for(lambda: client.groups(at_leader=True)[1].answers, "the restored group's copy of the catalog")
