@@ -146,7 +146,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.BeginLoad: Operation(begin_load.apply, volumes.named, needs_space=True),
     entry.LoadNodes: Operation(load_nodes.apply, volumes.stated, needs_space=True),
     entry.FinishLoad: Operation(finish_load.apply, volumes.stated),
-    entry.Repair: Operation(repair.apply, volumes.of_keys, in_quarantine=True, when_replaced=True),
+    entry.Repair: Operation(repair.apply, volumes.of_keys, in_quarantine=True, when_replaced=True, when_frozen=True),
     entry.MirrorRecord: Operation(lambda txn, _, op: _follow_one(txn, op), when_replaced=True),
     entry.EndMirror: Operation(mirror.end, when_replaced=True),
     entry.TurnMirror: Operation(lambda txn, _, op: mirror.turn(txn, op, apply), when_replaced=True),

@@ -20,7 +20,7 @@ from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads
 from keelfs.core.cluster import mirror, moves, succession
-from keelfs.core.errors import FsError
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
@@ -236,7 +236,9 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         quarantines, cluster = dict(quarantine.all_quarantines(txn)), mirror.owning_cluster(txn, resources.cluster_id())
 
         def describe(volume: Volume, doomed: int) -> admin_pb2.Volume:
-            usage, held, move = usage_of(txn, volume), quarantines.get(volume.id), moves.find(txn, volume.id)
+            usage, held, move = usage_of(txn, volume), quarantines.get(volume.id), moves.NEVER_MOVED
+            with contextlib.suppress(CorruptState):  # fsck lists the volumes before it repairs them
+                move = moves.find(txn, volume.id)
             return admin_pb2.Volume(
                 name=volume.name,
                 id=volume.id,

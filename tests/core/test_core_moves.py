@@ -21,6 +21,8 @@ from keelfs.core.model import Limits
 from keelfs.core.ops import receive_volume, sweep
 from keelfs.core.ops.leave_volume import Leave
 from keelfs.core.ops.receive_volume import Receive
+from keelfs.core.repair.plan import plan
+from keelfs.core.repair.steps import steps
 from keelfs.core.tree import trash
 from keelfs.metaserver.groups import departure
 from keelfs.metaserver.groups.departure import Unanswered
@@ -290,3 +292,14 @@ async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str
         else:
             machine.apply(whole.txn, entry)
     assert part.keys_of(volume) == target.keys_of(volume)
+
+
+async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> None:
+    cluster = Cluster(2, steps=0)
+    await cluster.move()
+    target, world, key = cluster.owner, cluster.load.world, keys.move(cluster.volume)
+    target.txn.data[key] = b"damage"
+    assert world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)) is machine.FROZEN
+    for op in steps(plan(target.txn).changes):
+        assert not target.serve(op).errno
+    assert not world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)).errno

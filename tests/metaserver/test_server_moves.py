@@ -13,10 +13,11 @@ import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
 from keelfs.core import entry as ops
-from keelfs.core import keys, reads
+from keelfs.core import invariants, keys, reads
 from keelfs.core.cluster import moves
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.ops.leave_volume import Leave
+from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.serving import open_claims
@@ -118,3 +119,22 @@ async def test_a_resume_that_crosses_the_pause_does_not_lose_its_session(
         go_on.set()
         with pytest.raises(Disconnected, match="moving"):
             await resuming
+
+
+async def test_a_clone_that_the_pause_interrupts_is_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with source_in(tmp_path) as source:
+        peer = await source.site.peer()
+        top = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"top", mode=0o755)))
+        await peer.create(b"file", top)
+        clone = meta_pb2.Clone(ino=top, parent=peer.root, name=b"copy", cred=meta_pb2.Cred(enforce=True))
+        with monkeypatch.context() as patch:
+            patch.setattr(Clones, "_place", lambda *_: asyncio.Event().wait())
+            cloning = asyncio.create_task(peer.change(seq=peer.seq + 1, clone=clone))
+            await until(lambda: any(source.txn.scan(keys.CLONE)) or cloning.done(), "the partial copy")
+            await source.pause()
+            with pytest.raises(Disconnected, match="moving"):
+                await cloning
+        await source.abort()
+        peer = await source.resume(peer)
+        assert ino_of(await peer.lookup(b"file", ino_of(await peer.change(clone=clone))))
+        assert invariants.check(source.txn) == []

@@ -16,6 +16,7 @@ from keelfs.core.model import KeyChange
 from keelfs.metaserver.admin import admin_service as admin_module
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protos import raft_pb2
 
 
@@ -51,7 +52,7 @@ class Context:
 
 def service(log: Log, renew: Any) -> AdminService:
     nothing: Any = None
-    resources: Any = SimpleNamespace(store=None)
+    resources: Any = SimpleNamespace(store=MemoryStore())
     leadership: Any = SimpleNamespace(opened_s=0.0, cluster=None, leader=None, leader_state=log, renew=renew)
     return AdminService(resources, leadership, nothing)
 
