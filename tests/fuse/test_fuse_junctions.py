@@ -203,6 +203,25 @@ def test_a_volume_that_hangs_blocks_only_calls_below_its_junction(site: Site) ->
     wait_for(lambda: errno_of(os.listdir, site.here / "j") == 0, "the volume", every_s=0.1)
 
 
+@pytest.mark.soak
+def test_a_read_that_hangs_below_a_junction_blocks_no_lock_elsewhere(site: Site) -> None:
+    """The kernel cannot drop the page that is being read, and the lock once waited for that."""
+    name, log = site.attach("j"), site.cluster.mounts["mnt"].log
+    with keelfs.Volume(site.cluster.url_of(name)) as volume:
+        volume.write_bytes("/f", bytes(1 << 27))
+    pid = site.cluster.group_pid("n1", 2)
+    assert pid is not None
+    with open(site.here / "j/f", "rb", buffering=0) as file, ThreadPoolExecutor() as pool:
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            read = pool.submit(os.pread, file.fileno(), 1, 1 << 26)
+            wait_for(lambda: f"/{name} why='the lease" in log.read_text(), "the end of the lease", every_s=0.1)
+            site.sh("timeout -s KILL 20 flock lock true")
+            assert not read.done()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+
 def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: Site) -> None:
     name, run = site.attach("j", "--trash-days", 1), site.cluster.keelfs
     site.sh("mkdir j/d; echo 1 > j/d/f; echo 2 > j/gone; rm j/gone; echo 3 > f")
