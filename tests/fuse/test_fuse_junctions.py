@@ -110,7 +110,8 @@ def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_p
         cd {tmp_path}; mkdir -p src/a/b/c src/d; for d in . a a/b a/b/c d; do echo $d > src/$d/f; done
         head -c 5M /dev/urandom > src/a/big; ln src/a/f src/a/hard; ln -s ../../f src/a/b/soft; chmod 750 src/a/b
         cd {site.here}; tar -C {tmp_path}/src -c . | tar -C tree -x; diff -r {tmp_path}/src tree
-        test -z "$(rsync -aHcin --delete {tmp_path}/src/ tree/ | grep -v '^\\.')"
+        rsync -aHcin --delete {tmp_path}/src/ tree/ > {tmp_path}/differences
+        test -z "$(grep -v '^\\.' {tmp_path}/differences)"
         rsync -aH tree/ copy/; diff -r copy tree; tar -C tree -c . | tar -C copy -d
         test "$(cd tree; find . -printf '%p %y %m\\n' | sort)" = "$(cd {tmp_path}/src; find . -printf '%p %y %m\\n' | sort)"
         test "$(du -sb tree | cut -f1)" = "$(du -sb copy | cut -f1)"

@@ -247,6 +247,20 @@ def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> 
             until(lambda: follows(source, 3), "the old source as a mirror")
 
 
+def test_an_interrupted_promotion_still_takes_the_groups_off_the_nodes_of_the_source(home: Path) -> None:
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 2)
+        source.keelfs("cluster", "group", "set", 2, source.address, "--nodes", "single")
+        with source.mirror("mirror") as mirror:
+            mirror.server.start()
+            until(lambda: follows(mirror, 2), "two mirrored groups")
+            with mirror.admin() as client:
+                client.promote_mirror(force=False)  # only the first group
+                assert client.groups(at_leader=True)[1].nodes == ["single"]
+                keelfs("mirror", "promote", mirror.address, "--yes")
+                assert not client.groups(at_leader=True)[1].nodes
+
+
 def test_further_nodes_of_a_mirror_join_its_groups(home: Path) -> None:
     with Cluster(home, groups=2) as source:
         source.start("--group", 2)

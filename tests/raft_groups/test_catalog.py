@@ -19,11 +19,12 @@ from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import How, Place
 from keelfs.core.entry import SetPlace
+from keelfs.core.ops.repair import digest
 from keelfs.metaserver.config import ServerError
 from keelfs.metaserver.groups import catalog as leaders_catalog
 from keelfs.metaserver.groups import original
 from keelfs.protocol.client_stream import Disconnected
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, raft_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR
 from tests.access.granted import secured
@@ -150,6 +151,15 @@ async def test_a_revocation_returns_when_every_group_has_it(tmp_path: Path) -> N
             assert not grant_table.of_name(cluster.sites[2].server.store, "ann")
             with pytest.raises(FsError):
                 await mkdir(meta, b"after")
+
+
+async def test_a_repair_of_the_catalog_reaches_every_group(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await grant(cluster, Grant("ann", Role.MOUNT, volume="a"))
+        key, copy = keys.grants("ann"), cluster.sites[2].server.store
+        change = raft_pb2.KeyChange(key=key, expected=digest(copy.get(key)), remove=True)
+        await cluster.admin(lambda client: client.repair(raft_pb2.Repair(changes=[change])))
+        await until(lambda: copy.get(key) is None)
 
 
 async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import socket
 import subprocess
 from collections.abc import AsyncIterator
@@ -159,7 +160,7 @@ async def test_a_dead_group_costs_only_its_part_of_a_page(cluster: Groups, tmp_p
     paths = ("/", "/volumes", "/sessions", "/backups", f"/space?volume={left}", f"/changelog?volume={left}")
     pages = await asyncio.to_thread(pages_of, cluster, tmp_path, *paths)
     assert "Only 1 of 2 Raft groups work" in pages[0]
-    assert all(f"Raft group {dead} does not answer" in page and left in page for page in pages)
+    assert all(f"Raft group {dead} does not answer" in page and re.search(rf"\b{left}\b", page) for page in pages)
     assert all(f"in-{left}" in page for page in pages[-2:])
 
 

@@ -66,7 +66,7 @@ def promote(client: AdminClient, found: Standings, *, force: bool) -> changelog_
             why = f"{error}\nThe Raft groups before it are promoted already; repeat the command"
             raise ClientError(why, exit_code=ExitCode.PARTIAL) from error
     for one in client.groups(at_leader=True):
-        if one.nodes and answers[FIRST].mirrors:  # they are the source's
+        if one.nodes and any(answer.mirrors for answer in answers.values()):  # they are the source's
             client.set_group(one.number, draining=one.draining)
     replies[0].complete = all(reply.complete for reply in replies) and len(answers) == len(found)
     return replies[0]
