@@ -131,6 +131,7 @@ class AdminClient:
         self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them
         self._leader = ""
         self._served: set[str] = set()  # nodes that have answered, so their certificates are fine
+        self.group = 1  # the Raft group, as far as it is known
         self._groups: dict[int, AdminClient] = {}  # the clients that referrals and `of_group` have made
 
     def close(self) -> None:
@@ -199,7 +200,7 @@ class AdminClient:
         client = self._groups[group]
         if set(client.addresses) != set(addresses):
             client.addresses = addresses
-        client.metadata, client.election_s = self.metadata, self.election_s
+        client.metadata, client.election_s, client.group = self.metadata, self.election_s, group
         return client
 
     def _referred(self, ask: Callable[[AdminClient], Iterable[T]]) -> Iterator[T]:
@@ -663,11 +664,13 @@ class AdminClient:
         return self._channels[node]
 
     def _nobody(self, node: str) -> ClientError:
-        return ClientError(
-            f"no server answers on the admin address {node}. If it has stopped, start it again with 'keelfs server --data "
-            "DIR', where DIR is its existing data directory. Otherwise name the right address with --admin.",
-            exit_code=ExitCode.UNAVAILABLE,
+        advice = (
+            "If it has stopped, start it again with 'keelfs server --data DIR', where DIR is its existing data directory. "
+            "Otherwise name the right address with --admin."
+            if self.group == 1
+            else f"Start that node. If it runs, its log says why Raft group {self.group} does not."
         )
+        return ClientError(f"no server answers on the admin address {node}. {advice}", exit_code=ExitCode.UNAVAILABLE)
 
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:
         """Interpret a node's error or silence. `leader` is set when asking again makes sense."""

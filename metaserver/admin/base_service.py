@@ -112,7 +112,8 @@ class AdminPortService:
         try:
             return reads.volume_by_name(self._txn, name)
         except FsError as error:
-            raise AdminError(errno.ENOENT, "no-volume", f"there is no volume {name[:80]!r} here") from error
+            why = f"there is no volume {name[:80]!r} here; `keelfs volume list` shows the volumes"
+            raise AdminError(errno.ENOENT, "no-volume", why) from error
 
     async def _reported(self, volume: str = "", call: Call | None = None) -> None:
         """Like `_current`, and with what mounts have answered under leases: in one volume, or in all. With a tenant's `call`,

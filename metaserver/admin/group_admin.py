@@ -65,7 +65,9 @@ class GroupAdmin(ClusterAdmin):
             f"a cluster has at most {GROUPS_MAX} Raft groups": number > GROUPS_MAX,
             f"there is no Raft group {number}; `keelfs cluster group list` shows them": number > max(len(known), FIRST) + 1,
             "the first Raft group is on all nodes; change them with `keelfs cluster add`": number == FIRST and nodes,
-            f"the cluster's nodes are {', '.join(members)}; add others with `keelfs cluster add`": set(nodes) - set(members),
+            f"--nodes names an unknown node. The cluster has {', '.join(members)}; add others with `keelfs cluster add`": (
+                set(nodes) - set(members)
+            ),
             f"the ports of Raft group {number} would be above {_PORT_MAX}": any(
                 int(at.rpartition(":")[2]) > _PORT_MAX for at in ports if at
             ),

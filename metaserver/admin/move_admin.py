@@ -54,7 +54,7 @@ class MoveAdmin(GroupAdmin):
         copies = sum(moves.find(self._txn, one).phase in _COPYING for one in leader_state.moving.departures)
         refusals = {
             f"there is no Raft group {group}; `keelfs cluster group list` shows the groups": target is None,
-            f"Raft group {group} is drained, and takes no volumes": target is not None and target.draining,
+            f"Raft group {group} is drained; choose another, or use `keelfs cluster group add`": target and target.draining,
             "it is being loaded or destroyed": not volume.is_live,
             f"it is moving to Raft group {move.group}; wait for that, or use --abort": move.phase in _COPYING,
             f"its move from Raft group {move.group} has not finished; wait for that": move.phase is Phase.ARRIVED,

@@ -181,6 +181,7 @@ def test_cycles_twice_attached_and_destroyed_volumes_fail_only_their_junction(si
     first, second = site.attach("a"), site.attach("b")
     assert "attached elsewhere in this volume" in site.refusal("volume", "attach", first, site.here / "c")
     assert "no volume" in site.refusal("volume", "attach", "missing", site.here / "c")
+    assert "not the name of a volume" in site.refusal("volume", "attach", site.here / "c", first)
     site.cluster.keelfs("volume", "attach", "test", site.here / "a/top")
     site.cluster.keelfs("volume", "attach", first, f"{site.url}/b/again")
     assert errno_of(os.listdir, site.here / "a/top") == errno_of(os.listdir, site.here / "b/again") == errno.ELOOP

@@ -192,6 +192,8 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
         client = stack.enter_context(cluster.admin())
         mount, target = cluster.mount("mnt"), wait_for(lambda: cluster.group_pid("n1", 2))
         assert "there is no Raft group 9" in cluster.keelfs(*_move(cluster, 9), check=False).stderr
+        assert "is in Raft group 1 already" in cluster.keelfs(*_move(cluster, 1)).stderr
+        assert "no move was under way" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
         with pytest.raises(ClientError, match="upgrade `keelfs`"):
             list(client.slices_in_use())
         os.kill(target, signal.SIGSTOP)
@@ -200,7 +202,7 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
             (mount / "file").write_bytes(os.urandom(1 << 20))
             for words in (("gc", cluster.url), ("volume", "destroy", cluster.url, "--yes", "--force"), _move(cluster, 3)):
                 assert "is moving to" in cluster.keelfs(*words, check=False).stderr
-            assert "is in Raft group 1" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
+            assert "is in Raft group 1\n" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
             move(cluster, 3)
         finally:
             os.kill(target, signal.SIGCONT)

@@ -111,3 +111,19 @@ def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -
         wait_for(lambda: [one["leader"] for one in listed(cluster.address)] == ["n1"] * 3, "three groups", every_s=0.5)
         assert volumes(cluster, 2) == ["test"]
         wait_for(lambda: not (cluster.data() / "groups-wanted").exists())
+
+
+@pytest.mark.soak
+def test_a_single_server_is_told_how_to_restore_a_lost_group(home: Path) -> None:
+    url, data = keelfs("up", "-d", "--groups", 2, home / "keel").stdout.strip(), home / "keel/meta"
+    try:
+        keelfs("cluster", "image", "save", home / "saved", url)
+    finally:
+        keelfs("down", home / "keel")
+    shutil.rmtree(data / "groups/2")
+    restore = ("cluster", "image", "restore", home / "saved", "--data", data, "--group", 2)
+    node = ("--name", "n1", "--listen", (home / "keel/address").read_text().strip())
+    for more in ((), node):
+        assert "first run: keelfs cluster init" in keelfs(*restore, *more, check=False).stderr
+    keelfs("cluster", "init", "--data", data, *node)
+    keelfs(*restore)

@@ -103,6 +103,7 @@ async def test_a_dead_group_is_named_and_hides_no_other(cluster: Groups, dead: i
     listed = await run(cluster, "volume", "list", server, "--json")
     assert (listed.returncode, [one["name"] for one in json.loads(listed.stdout)]) == (ExitCode.PARTIAL, [left])
     assert f"the volumes of Raft group {dead} are missing" in listed.stderr
+    assert ("its log says why" in listed.stderr) == ("their logs say why" in health["problems"][0]["advice"]) == (dead == 2)
     assert [one["volume"] for one in (await told(cluster, "top", server))["mounts"]] == [left]
     findings = (await told(cluster, "doctor", server, code=ExitCode.UNAVAILABLE))["findings"]
     assert any(one["check"] == "health" and one["text"].startswith(f"Raft group {dead}:") for one in findings)

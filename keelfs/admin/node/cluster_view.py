@@ -323,7 +323,7 @@ def judge(view: ClusterView) -> Verdict:
     if view.others:
         return _judge_groups(view.groups)
     if not view.nodes:
-        return judge_silence(view.silent_at)
+        return judge_silence(view.silent_at, is_further=view.group > 1)
     problems = [*_of_quorum(view)]
     down = bool(problems)
     for node in view.voters:
@@ -363,10 +363,11 @@ def summary(view: ClusterView) -> str:
     return f"{working} of {len(verdicts)} Raft groups work"
 
 
-def judge_silence(addresses: Sequence[str]) -> Verdict:
-    """The verdict if no node answers at these addresses, so that there is no view."""
+def judge_silence(addresses: Sequence[str], *, is_further: bool = False) -> Verdict:
+    """The verdict if no node answers at these addresses, so that there is no view. `is_further`: not the first Raft group."""
     where = f"at {', '.join(addresses)}" if addresses else "that is known without the first group"
-    problem = Problem(Kind.NO_LEADER, "", f"no node answers {where}", _start("the nodes"))
+    advice = "start its nodes. If they run, their logs say why this group does not" if is_further else _start("the nodes")
+    problem = Problem(Kind.NO_LEADER, "", f"no node answers {where}", advice)
     return Verdict(Level.DOWN, (problem,), 0)
 
 

@@ -119,6 +119,15 @@ def restore(source: Path, data: Path, made: NodeSettings, advance: Callable[[int
     return node_directory.restore(images[FIRST], data, made, advance, _check(images[FIRST], FIRST, images))
 
 
+def require_no_single_server(data: Path) -> None:
+    """A restored group is a cluster's, and a node's groups are all of one kind. Raises ClientError."""
+    is_whole = group_directory.lock(data).parent.exists() and not (data / node_directory.UNFINISHED_NAME).exists()
+    if is_whole and not node_directory.is_node(data):
+        init = command("cluster", "init", "--data", data, "--name", "NAME", "--listen", "HOST:PORT")
+        why = f"{data} belongs to a single server, which cannot restore one Raft group. Stop it, and first run: {init}"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+
+
 def restore_group(source: Path, data: Path, made: NodeSettings, group: int, advance: Callable[[int], None]) -> ImageHeader:
     """Make the node the only member of one group, with the state of its image. Raises ClientError."""
     file = source / f"{group}.image" if source.is_dir() else source

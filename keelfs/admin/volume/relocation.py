@@ -35,6 +35,12 @@ def move(client: AdminClient, name: str, group: int, say: Callable[[str], None],
         raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")
 
 
+def rests_in(client: AdminClient, name: str, group: int) -> bool:
+    """Whether the volume is in this group (0: in any), and does not move. Raises ClientError."""
+    status = client.move_volume(name)
+    return status.phase == _AT_REST and group in (0, status.group)
+
+
 def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
     """A mirror that lacks the target would drop the volume, and the copies of its data."""
     if (count := len(client.of_volume(name).mirrors())) and len(client.of_group(group).mirrors()) < count:

@@ -11,10 +11,11 @@ import typer
 from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
-from keelfs.config.target import located, volume_path
+from keelfs.config.target import located, require_mount, volume_path
 
 _NAMED_MAX = 5
 
@@ -36,6 +37,9 @@ def attach(
     admin_at: AdminOption = "",
 ) -> None:
     """Show a volume as a directory of another. The directory must be empty, or is created."""
+    if "/" in volume:
+        why = f"{volume} is not the name of a volume; give the name, and then the directory: keelfs volume attach data mnt/data"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     url, path = _junction_at(target)
     with asked(str(url), admin_at, target) as client:
         client.volume(volume)  # a junction knows only a name, so the servers would accept any
@@ -72,7 +76,10 @@ def _junction_at(target: str) -> tuple[VolumeUrl, bytes]:
     if target.startswith(SCHEME):
         return volume_path(target)
     above, name = os.path.split(os.path.abspath(target))
-    url, path = volume_path(os.fspath(located(above)))
+    require_mount(
+        parent := located(above), "name a directory below a mountpoint, or its keel:// URL", f"the parent of {target}"
+    )
+    url, path = volume_path(os.fspath(parent))
     return url, (path + b"/" + os.fsencode(name)).lstrip(b"/")
 
 

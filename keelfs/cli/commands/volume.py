@@ -306,11 +306,13 @@ def move_volume(
         raise ClientError("give either --group or --abort", exit_code=ExitCode.USAGE)
     name = VolumeUrl.parse(url).volume
     with asked(url, admin_at) as client:
+        is_needless = relocation.rests_in(client, name, group)
         if abort:
             group = relocation.abort(client, name, force=force)
         else:
             relocation.move(client, name, group, say, force=force)
-    say(f"volume {name} is in Raft group {group}")
+    note = "" if not is_needless else "; no move was under way" if abort else " already"
+    say(f"volume {name} is in Raft group {group}{note}")
 
 
 def claim_volume(

@@ -99,6 +99,8 @@ def restore(
     """Create a cluster from a state image. An empty directory becomes its first node."""
     from keelfs.admin.node import group_images
 
+    if group is not None:
+        group_images.require_no_single_server(data)
     made = settings_of(data, at, access)
     images = group_images.files(file) if file.is_dir() else {group: file}
     size = sum(path.stat().st_size for number, path in images.items() if group in (None, number) and path.is_file())
