@@ -129,6 +129,7 @@ def ask_leaders(
         if not addresses[number]:
             raise ClientError("only the first group knows its addresses", exit_code=ExitCode.UNAVAILABLE)
         with connect(addresses[number]) as client:
+            client.group = number
             return call(client)
 
     return ask(addresses, of_group, limit_s)

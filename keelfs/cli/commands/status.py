@@ -235,7 +235,8 @@ def _show_health(view: ClusterView, verdict: Verdict) -> None:
 
 def _summary(view: ClusterView, verdict: Verdict) -> str:
     if view.others:
-        return f"{cluster_view.summary(view)}, {verdict.may_lose} more voters may fail"
+        reserve = f", {counted(verdict.may_lose, 'more voter', 'more voters')} may fail"
+        return cluster_view.summary(view) + reserve * (verdict.level is not cluster_view.Level.DOWN)
     count = f"{view.together} of {len(view.voters)} voters work together"
     if not view.leader:
         return f"no leader among {len(view.voters)} voters"
