@@ -32,8 +32,9 @@ from tests.activity.scraping import scrape
 from tests.cluster import keelfs
 from tests.csi.controller_scene import OWN_VOLUME, Scene
 from tests.dashboard.served import Visitor, dashboard, options_of, token_of
+from tests.metaserver.stream_peer import Peer
 from tests.raft_groups.in_process import Groups, groups
-from tests.waiting import until
+from tests.waiting import let_pass_async, until
 
 BEHIND = "keelfs_catalog_behind_seconds"
 
@@ -42,11 +43,23 @@ BEHIND = "keelfs_catalog_behind_seconds"
 async def cluster(tmp_path: Path) -> AsyncIterator[Groups]:
     """Volume `one` is in group 1, and `two` in group 2. Each has a mount of `admin` and a directory."""
     async with groups(tmp_path, 2, spare=2) as made:
+        readers = []
         for number, name in enumerate(("one", "two"), 1):
             await made.create(name, number, store=f"file://{tmp_path}", backup_interval_s=0)
             peer = await made.sites[number].admin.peer(volume=name)
             assert not (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"in-" + name.encode(), mode=0o755))).errno
+            readers.append(asyncio.create_task(keep_reading(peer)))
         yield made
+        for reader in readers:
+            reader.cancel()
+        await asyncio.gather(*readers, return_exceptions=True)  # that of a stopped group has failed
+
+
+async def keep_reading(peer: Peer) -> None:
+    """A leader forgets its activity after 20 s, which a test can take on a busy machine."""
+    while True:
+        await peer.read(getattr=pb.GetAttr(ino=peer.root))
+        await let_pass_async(0.5, "the pace of a quiet mount")
 
 
 async def run(cluster: Groups, *words: object, name: str = "admin") -> subprocess.CompletedProcess[str]:
@@ -79,8 +92,9 @@ async def test_commands_cover_all_groups(cluster: Groups) -> None:
     assert "RAFT GROUPS" in (await run(cluster, "top", server, "--once")).stdout
     assert [one["volume"] for one in (await told(cluster, "top", f"keel://{server}/two"))["mounts"]] == ["two"]
     assert top["at_leader"][0]["p99_s"] > 0
-    ranges = [await told(cluster, "watch", at, "--range") for at in (f"keel://{server}/two", cluster.listen(2))]
-    assert ranges[0] == ranges[1]
+    stats = await cluster.admin(lambda client: [client.changelog_stat(name).last for name in ("one", "two")])
+    assert stats == [site.server.resources.replicator.status().index_applied for site in cluster.sites.values()]
+    assert stats[0] != stats[1]
 
 
 async def test_a_client_sees_its_sessions_in_all_groups(cluster: Groups) -> None:
