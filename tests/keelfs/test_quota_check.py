@@ -29,6 +29,9 @@ class Node:
         write(RealDisk(), str(path), header, state_stream.encode(iter(sorted(world.txn.data.items()))))
         self._data = path.read_bytes()
 
+    def each_group(self) -> dict[int, Node]:
+        return {1: self}
+
     def save_image(self) -> Iterator[ImagePiece]:
         yield ImagePiece(index=1, size=len(self._data), data=self._data)
 

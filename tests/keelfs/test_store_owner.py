@@ -39,7 +39,13 @@ class Cluster:
     def mirror_status(self) -> changelog_pb2.MirrorStatusReply:
         return changelog_pb2.MirrorStatusReply(**self.standing)
 
-    def volumes(self) -> list[admin_pb2.Volume]:
+    def groups(self) -> list[admin_pb2.RaftGroup]:
+        return [admin_pb2.RaftGroup(number=self.docs.group)] if self.docs.group else []
+
+    def each_group(self) -> dict[int, Cluster]:
+        return {1: self}
+
+    def own_volumes(self) -> list[admin_pb2.Volume]:
         return [self.docs]
 
     def volume(self, name: str) -> admin_pb2.Volume:
@@ -104,6 +110,15 @@ def test_who_owns_the_objects(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, w
     assert taken(monkeypatch, tmp_path, other, Effort.BY_ITSELF) == by_itself
     assert taken(monkeypatch, tmp_path, other, Effort.ASKED) == asked
     assert taken(monkeypatch, tmp_path, other, Effort.FORCED) == "new"
+
+
+@pytest.mark.parametrize(("owner", "expected"), [("old", "old"), ("restored", "new")])
+def test_a_volume_that_has_moved_to_another_raft_group_still_owns_its_objects(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, owner: str, expected: str
+) -> None:
+    other = Cluster("group 2", f"file://{tmp_path}/objects")
+    other.docs.group, other.docs.owner = 2, owner
+    assert taken(monkeypatch, tmp_path, other, Effort.ASKED) == expected
 
 
 def test_an_address_that_only_another_machine_knows_says_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
