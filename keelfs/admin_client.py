@@ -218,7 +218,9 @@ class AdminClient:
                     raise ClientError("the volume has moved to another Raft group; repeat the command") from None
                 if hops > _HOPS_MAX and time.monotonic() > until_s:
                     raise
-                time.sleep(_AGAIN_S if hops > _HOPS_MAX else 0)
+                if hops > _HOPS_MAX:  # a node that is cut off from its Raft group refers from an old catalog
+                    client.addresses, client._leader = (*client.addresses[1:], client.addresses[0]), ""
+                    time.sleep(_AGAIN_S)
                 client = self._client_of(there.group, there.addresses)
 
     # volumes

@@ -101,4 +101,10 @@ class MoveAdmin(GroupAdmin):
         # After this step the source forgets the volume's name, and only the catalog leads to it.
         if op.step == Receive.RELEASE and not await leader_state.catalog.settle(check_volume_name(op.name)):
             return ops.Result(errno.EAGAIN, "the first Raft group has not recorded the volume's new place yet")
-        return await leader_state.writes.call(op, by=by)
+        result = await leader_state.writes.call(op, by=by)
+        # After this answer the source removes its keys, and so do its mirrors.
+        if op.step == Receive.ACTIVATE and not result.errno:
+            since, mirrors = moves.find(self._txn, op.volume).since, leader_state.mirroring.followed_by.progress()
+            if any(one.index < since and not one.lapsed for one in mirrors):
+                return ops.Result(errno.EAGAIN, "a mirror of the target lacks the volume; see `keelfs mirror list`")
+        return result

@@ -34,7 +34,7 @@ def of_group(resources: ServerResources, number: int) -> GroupAddresses:
     own, members = resources.config.group, resources.members()
     record = catalog.group(resources.store, number)
     shared = [one for one in members if number == FIRST or record is None or not record.nodes or one.name in record.nodes]
-    if not shared and own != FIRST:
+    if not shared and FIRST not in (own, number):
         return of_group(resources, FIRST)
     shared = shared or list(members)  # a mirror's catalog has the names of its source's nodes
     return GroupAddresses(

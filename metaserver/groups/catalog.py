@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import errno
 import time
 from typing import Final
 
@@ -14,7 +15,7 @@ from keelfs.core import reads
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.entry import SetPlace
-from keelfs.core.errors import FsError
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.groups.calls import GroupCalls
 from keelfs.metaserver.mirror.other_cluster import CallFailed
@@ -51,6 +52,11 @@ class Catalog(abc.ABC):
         """For how long this leader has failed to copy the catalog."""
         return 0.0
 
+    @property
+    @abc.abstractmethod
+    def current_ns(self) -> int:
+        """This group's state has all changes of the catalog from before this steady time."""
+
     @abc.abstractmethod
     async def run(self) -> None:
         """The leader's task. A mirror does not run it, because its source keeps the catalog."""
@@ -62,12 +68,19 @@ class Catalog(abc.ABC):
     async def settle(self, name: str) -> bool:
         """Make the catalog agree with this group about a volume: claim its place, or release it if the volume is gone. Returns
         whether that is done. Otherwise a later survey tries again."""
-        if (op := self._correction(name)) is None:
+        try:
+            op = self._correction(name)
+        except CorruptState as damage:  # the other volumes still need the survey, and its task also copies the grants
+            _log.error("the place of a volume is damaged; run `keelfs fsck --repair`", volume=name, damage=str(damage))
+            return False
+        if op is None:
             return True
         try:
             await self._request(op)
         except FsError as error:
-            if op.how == How.CLAIM:
+            if error.errno != errno.EEXIST:
+                _log.warning("the place of a volume could not be corrected", volume=name, why=error.detail)
+            elif op.how == How.CLAIM:
                 _log.error("the catalog has another volume of this name, which clients get", volume=name, why=error.detail)
         except (CallFailed, ReplicationError) as error:
             _log.debug("the place of a volume could not be corrected", volume=name, why=str(error))

@@ -7,6 +7,7 @@ A new group logs JoinCatalog after its first copy. Until then it admits only nod
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
@@ -44,6 +45,11 @@ class Copy(Catalog):
         self._is_shown = is_shown
         self._is_renewed = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
         self._failing_since_s: float | None = None
+        self._current_ns = 0
+
+    @property
+    def current_ns(self) -> int:
+        return self._current_ns
 
     @property
     def behind_s(self) -> float:
@@ -76,7 +82,7 @@ class Copy(Catalog):
         poll, trouble = admin_pb2.ReadCatalogRequest(group=self._resources.config.group), ""
         while True:
             poll.load.CopyFrom(self.load)
-            began_s = self._resources.clock()
+            began_s, began_ns = self._resources.clock(), self._writes.now_ns
             try:
                 reply = await self.calls.call(FIRST, "ReadCatalog", poll, _CALL_S)
                 await self._take(reply)
@@ -91,6 +97,7 @@ class Copy(Catalog):
                     self._failing_since_s = None
                     _log.info("the catalog is current again")
                 poll.leadership, poll.changes, trouble = reply.leadership, reply.changes, ""
+                self._current_ns = began_ns
 
     async def _take(self, reply: admin_pb2.ReadCatalogReply) -> None:
         txn = self._txn
@@ -120,14 +127,21 @@ class Copy(Catalog):
 
 
 def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
-    """The operations that give a key of the catalog this value; empty: none. Groups are never removed. Raises CorruptState."""
+    """The operations that give a key of the catalog this value; empty: none. Groups are never removed.
+
+    A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. Other copies stay.
+    """
     name = key[1:].decode("latin-1")
-    if key[:1] == keys.PLACE:
-        yield ops.SetPlace(name, *(catalog.decode_place(value) if value else Place(0)), How.COPY)
-    elif key[:1] == keys.RAFT_GROUP and value:
-        yield ops.SetGroup(*catalog.decode_group(key, value))
-    elif key[:1] == keys.GRANTS:
-        old, new = grant_table.of_name(txn, name), grant_table.decode(key, value) if value else grant_table.by_default(name)
+    new: tuple[grants.Grant, ...] = ()
+    with contextlib.suppress(CorruptState):
+        if key[:1] == keys.PLACE:
+            yield ops.SetPlace(name, *(catalog.decode_place(value) if value else Place(0)), How.COPY)
+        elif key[:1] == keys.RAFT_GROUP and value:
+            yield ops.SetGroup(*catalog.decode_group(key, value))
+        elif key[:1] == keys.GRANTS:
+            new = grant_table.decode(key, value) if value else grant_table.by_default(name)
+    if key[:1] == keys.GRANTS:
+        old = grant_table.of_name(txn, name)
         # Additions come first: a session that has a grant before and after the change must not be fenced in between.
         yield from (ops.AddGrant(grants.encode(one)) for one in new if one not in old)
         kept = {one.subject for one in new}

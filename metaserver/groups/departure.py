@@ -58,7 +58,8 @@ class Answer(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Source:
     """What a departure needs of its leadership. `log` raises ReplicationError, and `send(group, step)` raises Unanswered.
-    `mirrored_ns`: the steady time up to which all mirrors have this group's entries; None without mirrors."""
+    `mirrored_ns`: the steady time up to which all mirrors have this group's entries; None without mirrors. `catalog_ns`:
+    the same for this group's copy of the catalog."""
 
     txn: ReadTxn
     index_applied: Callable[[], int]
@@ -67,6 +68,7 @@ class Source:
     steady_ns: Callable[[], int]
     mirrored_ns: Callable[[], int | None]
     cluster_id: Callable[[], str]
+    catalog_ns: Callable[[], int]
 
 
 class Departure:
@@ -79,6 +81,7 @@ class Departure:
         self._changed: dict[bytes, None] | None = None  # keys, during a copy
         self._why_abort = ""
         self._left_ns = 0  # the steady time of an entry after the commit
+        self._released_ns = 0  # a steady time after the first group has got the new place
         self.sent = 0
         self.trouble = ""
 
@@ -268,11 +271,14 @@ class Departure:
         if (mirrored_ns := self._source.mirrored_ns()) is not None and mirrored_ns < self._left_ns:
             raise FsError(errno.EAGAIN, "a mirror of the source still shows the volume; see `keelfs mirror list`")
         await self._finish(move.group, self._step(Receive.RELEASE, move))
+        self._released_ns = self._released_ns or self._source.steady_ns()
         listed = catalog.place(self._txn, self._record.name)
-        if listed is not None and listed.group == catalog.own_group(self._txn):
+        # In a newer catalog, this group's place is that of a new volume with the same name.
+        is_old = self._source.catalog_ns() <= self._released_ns
+        if is_old and listed is not None and listed.group == catalog.own_group(self._txn):
             raise FsError(errno.EAGAIN, "the catalog does not have the volume's new place yet")
         await self._log(Leave.FINISH, move)
-        self._left_ns = 0
+        self._left_ns = self._released_ns = 0
 
     async def _remove_keys(self, move: Move) -> None:
         """Logs at least one entry."""

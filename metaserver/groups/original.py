@@ -57,6 +57,10 @@ class Original(Catalog):
         self._polls: dict[int, _Poll] = {}  # the last one of each group
         self._news = asyncio.Event()  # of a change or a poll; never stays set
 
+    @property
+    def current_ns(self) -> int:
+        return self._writes.now_ns
+
     async def run(self) -> None:
         try:
             while not catalog.exists(self._txn):

@@ -29,9 +29,9 @@ def has_groups(resources: ServerResources) -> bool:
 
 
 def other_home(resources: ServerResources, volume: str) -> int:
-    """The group to ask about a volume; 0 if that is this one."""
+    """The group to ask about a volume; 0 if that is this one, or if this node is joining and knows no addresses yet."""
     with contextlib.suppress(FsError, CorruptState):  # the request itself meets these, and reports them
-        if has_groups(resources):
+        if has_groups(resources) and resources.members():
             require_volume_name(volume)
             home = catalog.home(resources.store, volume)
             return 0 if home == resources.config.group else home
@@ -61,7 +61,7 @@ def for_attach(resources: ServerResources, raw: bytes, caller: Caller) -> Ending
     """The referral for a stream's first frame, if there is one."""
     if not has_groups(resources):
         return None
-    with contextlib.suppress(wire.FrameError, Denied):  # the attach reports these
+    with contextlib.suppress(wire.FrameError, Denied, CorruptState):  # the attach reports these
         attach, policy = wire.decode_frame(raw).attach, resources.policy
         if home := other_home(resources, attach.volume):
             if attach.token and not caller.insecure:

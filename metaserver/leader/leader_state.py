@@ -67,7 +67,7 @@ class LeaderState(ServingState):
         self.catalog: Final[Catalog] = (
             Original(resources, self.writes) if config.group == FIRST else Copy(resources, self.writes, self._is_shown)
         )
-        self.moving: Final = Moving(resources, self, self._tasks, self.catalog.calls)
+        self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
 
     async def _is_shown(self) -> None:
         if self.downlinks is not None:

@@ -14,7 +14,8 @@ from keelfs.core import codec, keys, reads
 from keelfs.core.cluster import moves
 from keelfs.core.entry import Entry, Item, LeaveVolume, RaiseNumbers, ReceiveVolume, Result
 from keelfs.core.model import Session
-from keelfs.metaserver.groups.calls import GroupCalls, UnknownGroup
+from keelfs.metaserver.groups.calls import UnknownGroup
+from keelfs.metaserver.groups.catalog import Catalog
 from keelfs.metaserver.groups.departure import Answer, Departure, Source, Unanswered
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.leader.tasks import LeaderTasks
@@ -30,11 +31,11 @@ _CALL_S: Final = 5.0
 class Moving:
     """`departures`: by volume. A mirror only follows its source's moves."""
 
-    def __init__(self, resources: ServerResources, serving: ServingState, tasks: LeaderTasks, calls: GroupCalls) -> None:
+    def __init__(self, resources: ServerResources, serving: ServingState, tasks: LeaderTasks, catalog: Catalog) -> None:
         self._txn = store = resources.store
         self._serving = serving
         self._tasks = tasks
-        self._calls = calls
+        self._calls = catalog.calls
         self._source = Source(
             store,
             lambda: store.index_applied,
@@ -43,6 +44,7 @@ class Moving:
             resources.time.steady_ns,
             serving.mirroring.followed_by.needed_ns,
             resources.cluster_id,
+            lambda: catalog.current_ns,
         )
         self.departures: Final[dict[int, Departure]] = {}
 

@@ -89,12 +89,18 @@ def _size(waiting: _Waiting) -> int:
     return len(op.encoded) if type(op) is ops.LoadNodes else 64
 
 
-def _by_volume(batch: list[_Waiting]) -> dict[int, list[_Waiting]]:
-    """Group operations by volume, keeping their order."""
+def _by_volume(batch: list[_Waiting]) -> list[tuple[int, list[_Waiting]]]:
+    """Group operations by volume, keeping their order. A step that may freeze a volume gets an entry of its own, because the
+    state machine and the observers look once for each entry whether the volume is frozen."""
+    done: list[tuple[int, list[_Waiting]]] = []
     parts: dict[int, list[_Waiting]] = {}
     for waiting in batch:
-        parts.setdefault(waiting.volume, []).append(waiting)
-    return parts
+        if type(waiting.item.op) is ops.LeaveVolume:
+            done += [*parts.items(), (waiting.volume, [waiting])]
+            parts = {}
+        else:
+            parts.setdefault(waiting.volume, []).append(waiting)
+    return [*done, *parts.items()]
 
 
 def _ignore(_: Result | ReplicationError) -> None:
@@ -341,7 +347,7 @@ class Writes:
             return
         if not self._in_progress:
             self._progress_s = self._clock()
-        entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch).items()]
+        entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch)]
         self._in_progress.update({number: part for number, _, part in entries})
         if walks is not None:
             self._walks[entries[-1][0]] = walks

@@ -182,7 +182,10 @@ class Cluster:
         def mirrored_ns() -> int | None:
             return self.mirrored_ns
 
-        return Source(group.txn, lambda: group.index, log, send, lambda: group.now_ns, mirrored_ns, lambda: f"id{group.number}")
+        def now_ns() -> int:
+            return group.now_ns
+
+        return Source(group.txn, lambda: group.index, log, send, now_ns, mirrored_ns, lambda: f"id{group.number}", now_ns)
 
     def _carry_out(self, op: e.Op, effect: Callable[[], Result]) -> Result:
         self.count += 1

@@ -303,3 +303,46 @@ async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> Non
     for op in steps(plan(target.txn).changes):
         assert not target.serve(op).errno
     assert not world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)).errno
+
+
+async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() -> None:
+    """The volume was destroyed at the target before the source saw its place there."""
+    cluster = Cluster(3, steps=0)
+    source, cluster.busy, polls = cluster.groups[1], False, itertools.count(cluster.groups[1].now_ns - 2)
+    real, cluster.check = cluster.source(source), lambda: None  # type: ignore[method-assign]
+
+    def reserve(count: int, is_after: bool, op: e.Op) -> None:
+        if is_step(op, Receive.RELEASE):
+            source.serve(e.SetPlace("vol", 1, 0, catalog.How.COPY))
+
+    cluster.fault, cluster.source = reserve, lambda group: replace(real, catalog_ns=polls.__next__)  # type: ignore[method-assign]
+    await cluster.move()
+    assert next(polls) == source.now_ns + 2, "it must wait for a catalog from after the release, and no longer"
+    assert source.txn.get(keys.volume_name("vol")) is None
+
+
+async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None:
+    cluster = Cluster(2, steps=0)
+    source, target = cluster.groups.values()
+    key, last = keys.doomed(next(cluster.load.slices)), codec.encode_doomed(1, cluster.volume, (1 << 63) - 1)
+    source.txn.put(key, last)
+    target.now_ns, cluster.busy = source.now_ns + SECOND, False
+    await cluster.move()
+    assert target.txn.get(key) == last
+
+
+@pytest.mark.parametrize(
+    ("damaged", "op"),
+    [
+        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.CLAIM)),
+        (keys.volume_name("vol"), e.SetPlace("vol", 2, 0, catalog.How.RELEASE)),
+        (keys.NEXT_ACL, e.RaiseNumbers((9,) * len(keys.FIRST_NUMBER), 0)),
+    ],
+)
+def test_a_request_of_another_group_that_meets_damage_is_refused(damaged: bytes, op: e.Op) -> None:
+    """Its entry has no volume that could go into quarantine, so an exception would stop every node."""
+    group = Group(1)
+    group.txn.put(damaged, b"?")
+    before = dict(group.txn.data)
+    assert group.serve(op).errno == errno.EIO
+    assert group.txn.data == before

@@ -291,7 +291,9 @@ def test_a_mirror_that_lacks_a_group_or_half_of_a_move_is_not_promoted(home: Pat
                 assert done.returncode in (ExitCode.PARTIAL, ExitCode.FAILURE)
                 assert "Raft group 2 is missing or down here" in done.stderr
 
-            keelfs("volume", "move", source.url, "--group", 2)
+            with source.admin() as client:  # or the source would keep the volume for it
+                client.of_group(2).forget_mirror(client.of_group(2).mirrors()[0].cluster)
+            keelfs("volume", "move", source.url, "--group", 2, "--force")
             until(lambda: listed(mirror.address)[1]["volumes"] == 1, "the first half of the move")
             source.stop()
             corrupt.write_bytes(identity)

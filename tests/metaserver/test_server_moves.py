@@ -138,3 +138,15 @@ async def test_a_clone_that_the_pause_interrupts_is_made_again(tmp_path: Path, m
         peer = await source.resume(peer)
         assert ino_of(await peer.lookup(b"file", ino_of(await peer.change(clone=clone))))
         assert invariants.check(source.txn) == []
+
+
+async def test_an_operation_right_behind_the_pause_has_no_effect(tmp_path: Path) -> None:
+    """Invariant V2. Both are submitted in one turn, so they once shared an entry."""
+    async with source_in(tmp_path) as source:
+        async with source.site.admin_stub() as stub:
+            await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", group=2))
+        await until(lambda: source.leader.moving.departures[source.volume].trouble)
+        pause = ops.LeaveVolume(source.volume, Leave.PAUSE, attempt=moves.find(source.txn, source.volume).attempt)
+        late = ops.OpenSession(source.volume, reads.volume(source.txn, source.volume).root, bytes(16), "late", "")
+        paused, opened = await asyncio.gather(*map(source.leader.writes.call, (pause, late)), return_exceptions=True)
+        assert (paused, type(opened)) == (ops.Result(first=1), VolumeFrozen)

@@ -96,9 +96,11 @@ async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_none(t
 
 
 async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("kept", 2)
+        await cluster.stop(2)
+        monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)  # only now, or it could release "kept" before its creation
+        await cluster.start(2)
         await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
         await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", Place(2))])
 

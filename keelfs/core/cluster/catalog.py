@@ -14,6 +14,7 @@ import json
 import struct
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
@@ -137,13 +138,15 @@ def place(txn: ReadTxn, name: str) -> Place | None:
 
 
 def places(txn: ReadTxn) -> Iterator[tuple[str, Place]]:
-    """By the volume's name."""
-    return ((key[1:].decode("latin-1"), decode_place(value)) for key, value in txn.scan(keys.PLACE))
+    """The sound ones, by the volume's name."""
+    for key, value in txn.scan(keys.PLACE):
+        with suppress(CorruptState):
+            yield key[1:].decode("latin-1"), decode_place(value)
 
 
 def volume_counts(txn: ReadTxn) -> Counter[int]:
     """By group. Only the first group's state gives its own count."""
-    counts = Counter([value[1] for _, value in txn.scan(keys.PLACE)])
+    counts = Counter([value[1] for _, value in txn.scan(keys.PLACE) if len(value) > 1])
     counts[FIRST] = sum(1 for _ in txn.scan(keys.VOLUME_NAME))
     return counts
 
@@ -168,9 +171,12 @@ def home(txn: ReadTxn, name: str) -> int:
 
 
 def is_outdated(txn: ReadTxn, volume: int) -> bool:
-    """Whether this group has a volume from before one of its moves, because it was restored. Raises CorruptState."""
+    """Whether this group has a volume from before one of its moves, because it was restored. True if damage hides that."""
     value = txn.get(keys.volume(volume)) if exists(txn) else None
-    return value is not None and home(txn, codec.decode_volume(volume, value).name) != own_group(txn)
+    try:
+        return value is not None and home(txn, codec.decode_volume(volume, value).name) != own_group(txn)
+    except CorruptState:
+        return True
 
 
 def may_create(txn: ReadTxn, name: str) -> bool:
@@ -180,13 +186,16 @@ def may_create(txn: ReadTxn, name: str) -> bool:
 
 
 def set_place(txn: WriteTxn, _ctx: Context, op: SetPlace) -> Result:
-    """EEXIST if a claim or release is refused."""
+    """EEXIST if a claim or release is refused. EIO for damage, which would stop the group: the entry has no volume."""
     require_volume_name(op.name)
     new, key = Place(op.group, op.moves), keys.place(op.name)
     if op.group or op.how != How.COPY:
         _require_number(op.group)
     if op.how != How.COPY:
-        here, listed = local_place(txn, op.name), place(txn, op.name)
+        try:
+            here, listed = local_place(txn, op.name), place(txn, op.name)
+        except CorruptState as damage:
+            raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
         holder = listed or here
         if op.how == How.CLAIM and holder is not None and holder != new and holder.moves >= new.moves:
             raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")

@@ -25,6 +25,7 @@ _SCANNED: Final = tuple([prefix for prefix in volumes.PREFIXES if prefix not in 
 #: Only the chunks tell whose these are.
 OF_SLICES: Final = (keys.INLINE, keys.SLICE_REFS, keys.DIGESTS)
 MOVING: Final = frozenset({*_SCANNED, *OF_SLICES})
+_TIME_MAX: Final = (1 << 63) - 1
 
 
 def scan(txn: ReadTxn, volume: int) -> Iterator[bytes]:
@@ -61,21 +62,26 @@ def changes(txn: ReadTxn, volume: Volume, key: bytes, shift_ns: int) -> list[Cha
     return [(key, value), *[(other, found) for other in others if (found := txn.get(other)) is not None]]
 
 
+def _later(time_ns: int, shift_ns: int) -> int:
+    """A damaged or loaded time may be at the end of its range."""
+    return max(-_TIME_MAX, min(time_ns + shift_ns, _TIME_MAX))
+
+
 def _inode(volume: Volume, value: bytes, shift_ns: int) -> bytes:
     inode = codec.decode_inode(0, value)
     if inode.flags & (IMMUTABLE | TRASH) != IMMUTABLE | TRASH or not inode.is_dir or inode.parent == volume.root:
         return value
-    return codec.encode_inode(inode._replace(btime_ns=inode.btime_ns + shift_ns))  # the end of an hour of the trash
+    return codec.encode_inode(inode._replace(btime_ns=_later(inode.btime_ns, shift_ns)))  # the end of an hour of the trash
 
 
 def _doomed(_: Volume, value: bytes, shift_ns: int) -> bytes:
     size, volume, queued_ns = codec.decode_doomed(value)
-    return codec.encode_doomed(size, volume, max(queued_ns + shift_ns, 1))
+    return codec.encode_doomed(size, volume, max(_later(queued_ns, shift_ns), 1))
 
 
 def _account(_: Volume, value: bytes, shift_ns: int) -> bytes:
     held = codec.decode_account(value)
-    return codec.encode_account(held._replace(since_ns=max(held.since_ns + shift_ns, 1))) if held.since_ns else value
+    return codec.encode_account(held._replace(since_ns=max(_later(held.since_ns, shift_ns), 1))) if held.since_ns else value
 
 
 def _snapshot(_: Volume, value: bytes, shift_ns: int) -> bytes:

@@ -70,7 +70,11 @@ def raise_numbers(txn: WriteTxn, ctx: Context, op: RaiseNumbers) -> Result:
     """Its entry belongs to no volume, because a mirror of some volumes needs it too."""
     if len(op.counters) != len(keys.FIRST_NUMBER) or max(op.counters) > _COUNTER_MAX or op.version > _VERSION_MAX:
         raise FsError(errno.EINVAL, "the counters or the version of the move's source are out of range")
-    if op.counters[0] > max(numbers.counter(txn, keys.NEXT_INO), _INODES_MAX):
+    try:
+        own = volumes.counters(txn)
+    except CorruptState as damage:  # it would stop the group, because the entry has no volume
+        raise FsError(errno.EIO, f"its metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
+    if op.counters[0] > max(own[0], _INODES_MAX):
         raise FsError(errno.EOVERFLOW, "the volume's inode numbers are too high for snapshots; load a dump of it instead")
     numbers.raise_to(txn, op.counters)
     if op.version > ctx.version:
