@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from pathlib import Path
 
@@ -24,10 +25,12 @@ class Volumes:
     def __init__(self, *names: str) -> None:
         self.names = list(names)
 
-    def volumes(self) -> list[admin_pb2.Volume]:
-        return [admin_pb2.Volume(name=name) for name in self.names]
+    def volume(self, name: str) -> admin_pb2.Volume:
+        if name not in self.names:
+            raise ClientError(f"there is no volume {name}", errno=errno.ENOENT)
+        return admin_pb2.Volume(name=name)
 
-    def create_volume(self, name: str, settings_json: str, *, uid: int, gid: int, mode: int) -> admin_pb2.Volume:
+    def create_volume(self, name: str, settings_json: str, *, uid: int, gid: int, mode: int, group: int) -> admin_pb2.Volume:
         if name in self.names:
             raise ClientError(f"volume {name} exists")
         self.names.append(name)

@@ -50,7 +50,7 @@ class Mirror:
         self.came.append(number)
         self.index += 1
 
-    def volumes(self) -> list[Any]:
+    def own_volumes(self) -> list[Any]:
         settings = {"store": self.source.url, "block_bytes": BLOCK, "uuid": "u"}
         return [SimpleNamespace(id=1, name="v", destroyed=False, settings_json=json.dumps(settings))]
 
@@ -183,7 +183,7 @@ def test_data_of_other_volumes_is_left_alone(mirror: Mirror, monkeypatch: pytest
     mirror.write(1, 10)
     mirror.only = ["w"]
     asked = []
-    monkeypatch.setattr(mirror, "volumes", lambda real=mirror.volumes: asked.append(1) or real())  # type: ignore[misc]
+    monkeypatch.setattr(mirror, "own_volumes", lambda real=mirror.own_volumes: asked.append(1) or real())  # type: ignore[misc]
     worker = mirror.worker()
     assert worker.once().blocks == 0
     mirror.write(2, 10)
@@ -249,7 +249,7 @@ def test_a_destroyed_volumes_data_goes_too(mirror: Mirror, monkeypatch: pytest.M
     mirror.write(1, 10)
     mirror.worker().once()
     mirror.used.clear()
-    monkeypatch.setattr(mirror, "volumes", list)
+    monkeypatch.setattr(mirror, "own_volumes", list)
     worker = mirror.worker(clock=lambda: now_s[0])  # another process: it never saw the volume
     said = len(mirror.reports)
     worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
@@ -267,7 +267,7 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
     assert mirror.worker().once().blocks == 0  # a cluster like any other
     settings = {"store": mirror.own.url, "far_store": mirror.source.url, "block_bytes": BLOCK, "uuid": "u"}
     volume = SimpleNamespace(id=1, name="v", destroyed=False, settings_json=json.dumps(settings))
-    monkeypatch.setattr(mirror, "volumes", lambda: [volume])
+    monkeypatch.setattr(mirror, "own_volumes", lambda: [volume])
     assert mirror.worker().once().blocks == 8
     assert mirror.is_whole()
     assert not mirror.reports
@@ -275,7 +275,7 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
 
 def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/claimed"
-    volumes: Any = mirror.volumes()
+    volumes: Any = mirror.own_volumes()
     claim(url, "m1", volumes, adopt=False)
     claim(url, "m1", volumes, adopt=False)  # once more, after an interruption
     with pytest.raises(ClientError, match=r"another mirror \(m1\).*--adopt"):
