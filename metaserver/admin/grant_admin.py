@@ -71,17 +71,18 @@ class GrantAdmin(AdminPortService):
             await self._require_source()
             subject = request.role, request.volume, request.path
             gone = [one for one in grant_table.of_name(self._txn, request.name) if not request.role or one.subject == subject]
-            if not gone:
-                message = f"{request.name[:80]!r} has no such grant; `keelfs grant list` shows all"
-                raise AdminError(errno.ENOENT, "no-grant", message)
             if not request.force and any(map(self._administers, gone)):
                 self._require_other_admin(request.name)
             op = ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name)
-            await self._revoke(op, gone, call)
-        revoked = list(map(grants.encode, gone))
-        _log.info("grants revoked", grants=revoked)
-        if why := await self._unconfirmed():
+            if revoked := list(map(grants.encode, gone)):
+                await self._revoke(op, gone, call)
+                _log.info("grants revoked", grants=revoked)
+        if why := await self._unconfirmed():  # also for a repeated call: ENOENT would say that the grant is gone everywhere
             raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
+        if not revoked:
+            raise AdminError(
+                errno.ENOENT, "no-grant", f"{request.name[:80]!r} has no such grant; `keelfs grant list` shows all"
+            )
         return admin_pb2.RevokeGrantReply(grants_json=revoked)
 
     async def _unconfirmed(self) -> str:

@@ -171,8 +171,9 @@ async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
         await grant(cluster, Grant("ann", Role.OPERATOR))
         await cluster.stop(2)
         monkeypatch.setattr(original, "CONFIRM_S", 0.05)
-        with pytest.raises(ClientError, match="is saved, but these Raft groups have not confirmed it: 2"):
-            await revoke(cluster, "ann")
+        for _ in ("the call", "its repetition"):
+            with pytest.raises(ClientError, match="is saved, but these Raft groups have not confirmed it: 2"):
+                await revoke(cluster, "ann")
         assert "have not confirmed" in (await grant(cluster, Grant("bob", Role.OPERATOR))).warnings[0]
         store = (await cluster.start(2)).server.store
         await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN, Grant("bob", Role.OPERATOR)])
