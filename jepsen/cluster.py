@@ -31,7 +31,6 @@ from jepsen.node import Node, held_down
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import cluster_view, state_comparison
-from keelfs.admin.node.cluster_view import Level
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
@@ -364,13 +363,17 @@ class Cluster:
     def await_health(self) -> None:
         """Raises ClusterError."""
 
-        def well() -> bool:
+        def problems() -> list[str]:
             try:
-                return all(cluster_view.judge(self.view(group)).level is Level.OK for group in self.raft_groups)
-            except ClientError:
-                return False
+                verdicts = {group: cluster_view.judge(self.view(group)) for group in self.raft_groups}
+            except ClientError as error:
+                return [str(error)]
+            return [f"Raft group {group}: {one}" for group, verdict in verdicts.items() for one in verdict.problems]
 
-        wait_for(well, "a healthy cluster", PATIENCE_S)
+        try:
+            wait_for(lambda: not problems(), "a healthy cluster", PATIENCE_S)
+        except ClusterError as error:
+            raise ClusterError(f"{error}: {'; '.join(problems())}") from error
 
     def compare(self, group: int = FIRST) -> Comparison:
         """The states of all nodes. Raises ClientError."""

@@ -418,6 +418,7 @@ class FileIo:
         response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
         self._cache.learn(response.attr, tick)
         file.stale = not self._attrs.fresh(file.ino, tick)
+        file.pages_dropped = False  # also if it is still stale, because the caller now fills pages
 
     # writing
 
