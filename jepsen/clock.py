@@ -40,7 +40,8 @@ class Clock:
             self._memory = mmap.mmap(file.fileno(), _SIZE)
 
     def set(self, jump_s: float, rate: float) -> None:
-        """The monotonic clock goes on from where it is."""
+        """The monotonic clock goes on from where it is. The time of day loses its drift: gRPC computes deadlines from it and
+        compares them with the true time, so a few seconds would fail all calls between Raft groups for good."""
         now = time.monotonic()
         self._memory[: _SET.size] = _SET.pack(jump_s, rate, now, off_s(_SET.unpack_from(self._memory), now))
 
@@ -59,7 +60,7 @@ def install(path: str) -> None:
 
     def wrong() -> float:
         setting = _SET.unpack_from(memory)
-        off: float = setting[0] + off_s(setting, true_monotonic())
+        off: float = setting[0] + off_s(setting, true_monotonic()) - setting[3]
         _TOLD.pack_into(memory, _SET.size, off)
         return off
 
