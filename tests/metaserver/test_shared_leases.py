@@ -128,7 +128,8 @@ async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_
             await one.close()
         answering = [one for one in readers if not one.silent]
         removing = asyncio.create_task(author.unlink(b"f"))
-        await until(lambda: all(one.notes for one in answering), "the invalidations")
+        # The leader also announces the number of sessions, at any moment.
+        await until(lambda: all(any(note.HasField("inval_entry") for note in one.notes) for one in answering), "invalidations")
         assert all(found.errno for found in await asyncio.gather(*(one.lookup(b"f") for one in answering)))
         assert not removing.done()
         clock.now_s += LEASE_S
