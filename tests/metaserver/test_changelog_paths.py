@@ -28,6 +28,9 @@ HOUSEKEEPING = {
     "set_lock",
     "cancel_lock",
     "note_mirror",
+    "leave_volume",
+    "receive_volume",
+    "raise_numbers",
     "repack",
     "skip_numbers",
 }
