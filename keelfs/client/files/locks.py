@@ -219,14 +219,16 @@ class Locks:
         if pages.get(attr.ino) != version:
             pages.put(attr.ino, version)
             kernel.invalidate_inode(attr.ino, data=True)
-        settled = kernel.settled()
+        if (settled := kernel.settled()) is None:
+            return
+        settling = asyncio.ensure_future(settled)
         try:
-            if settled is not None:
-                async with asyncio.timeout(_SETTLE_S):
-                    await settled
-        except TimeoutError:  # a call in another volume of the mount may hold up an invalidation while its servers are down
-            if (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
-                await cleared
+            done, _ = await asyncio.wait([settling], timeout=_SETTLE_S)
+        finally:
+            settling.cancel()
+        # A call in another volume of the mount may hold up an invalidation while its servers are down.
+        if not done and (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
+            await cleared
 
     # giving back
 
