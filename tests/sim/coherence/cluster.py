@@ -114,7 +114,7 @@ class Node:
     async def _serve(self) -> None:
         me = self.member
         config = ServerConfig(
-            Path(self.directory), me.client, me.admin, True, me.name, me.peer, statistics=False, changelog_bytes=0
+            Path(self.directory), me.client, me.admin, True, me.name, peer_listen=me.peer, statistics=False, changelog_bytes=0
         )
         self.server = server.Server(config, make_replication=self._replication)
         await self.server.start()
