@@ -524,9 +524,15 @@ class AdminClient:
     def remove_member(self, name: str, *, force: bool = False) -> admin_pb2.MembersReply:
         return self._call("RemoveMember", admin_pb2.MemberRequest(name=name, force=force))  # type: ignore[no-any-return]
 
-    def transfer(self, name: str = "") -> admin_pb2.MembersReply:
-        """Hand leadership to `name`, or to the best follower."""
-        return self._call("TransferLeadership", admin_pb2.MemberRequest(name=name))  # type: ignore[no-any-return]
+    def transfer(self, name: str = "", *, keep: bool = False) -> admin_pb2.MembersReply:
+        """Hand leadership to `name`, or to the best follower. `keep`: only mark the leader as an operator's choice."""
+        return self._call("TransferLeadership", admin_pb2.MemberRequest(name=name, keep=keep))  # type: ignore[no-any-return]
+
+    def choose_leader(self, group: int, name: str = "") -> admin_pb2.MembersReply:
+        """An operator's transfer in one Raft group. The new leader does not hand back at once (admin/node/group_rules.py)."""
+        client, has_groups = self.of_group(group), group != 1 or bool(self.groups())
+        reply = client.transfer(name)
+        return client.transfer(keep=True) if has_groups else reply
 
     def finalize(self) -> admin_pb2.FinalizeReply:
         """Raise the format of the state to the newest that all nodes support."""

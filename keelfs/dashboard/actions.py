@@ -33,7 +33,7 @@ def _back_up(client: AdminClient, query: Fields, _: Fields) -> str:
 
 
 def _transfer(client: AdminClient, query: Fields, _: Fields) -> str:
-    (client.of_group(group) if (group := query.number("group")) else client).transfer(query.text("node"))
+    client.choose_leader(query.number("group") or 1, query.text("node"))
     return f"{query.text('node')} leads now."
 
 

@@ -52,6 +52,7 @@ class ClusterAdmin(AdminPortService):
         self._cluster = leadership.cluster
         self._local = local
         self._saving = asyncio.Lock()
+        self._chosen_term: int | None = None
 
     # --- members ---
 
@@ -68,7 +69,7 @@ class ClusterAdmin(AdminPortService):
         name = self._resources.config.name or members[0].name  # a single node may have none
         progress[name] = PeerProgress(reachable=True, match_index=log.index_last)
         reply = admin_pb2.MembersReply(cluster_id=self._resources.cluster_id(), term=log.term, name=name)
-        reply.group = self._resources.config.group
+        reply.group, reply.chosen = self._resources.config.group, log.term == self._chosen_term
         if leader is not None:
             reply.leader = leader.name
         for member in members:
@@ -125,8 +126,11 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def TransferLeadership(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
         self._leader_state()
-        name = await self._require_cluster().transfer(request.name)
-        _log.info("leadership was transferred", to=name)
+        if request.keep:
+            self._chosen_term = self._resources.replicator.status().term
+        else:
+            name = await self._require_cluster().transfer(request.name)
+            _log.info("leadership was transferred", to=name)
         return self.members()
 
     @answering

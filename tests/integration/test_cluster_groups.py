@@ -85,6 +85,8 @@ def test_a_rolling_restart_hands_over_and_the_leaders_spread_again(home: Path) -
         assert "newest format" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
         until(lambda: leaders(cluster) == ALL, "spread leaders")
         assert "n1 leads" in cluster.keelfs("cluster", "transfer", cluster.address, "--group", 3, "--to", "n1").stderr
+        with cluster.admin() as client:
+            assert [client.of_group(group).members().chosen for group in (1, 3)] == [False, True]
 
 
 def test_a_machine_and_a_lost_directory_of_the_founder_are_replaced(home: Path) -> None:

@@ -69,9 +69,9 @@ def test_each_handover_waits_longer_than_the_one_before() -> None:
     assert [waited_s(handover, seen("a b c"), start_s) for start_s in (0, 100, 200)] == [STEADY_S, 2 * STEADY_S, 4 * STEADY_S]
 
 
-def test_an_operators_transfer_stays_but_that_of_a_restart_does_not() -> None:
-    chosen, restarted = Handover(2), Handover(2)
-    for handover in (chosen, restarted):
-        assert handover.due(seen("a b c", "b"), 0) is None
-    assert restarted.due(seen("a b! c"), 1) is None
-    assert (waited_s(chosen, seen("a b c"), 2), waited_s(restarted, seen("a b c"), 2)) == (CHOSEN_S, STEADY_S)
+@pytest.mark.parametrize(("is_chosen", "wait_s"), [(True, CHOSEN_S), (False, STEADY_S)])
+def test_an_operators_transfer_stays_but_an_election_or_a_quick_restart_does_not(is_chosen: bool, wait_s: float) -> None:
+    handover, now = Handover(2), seen("a b c")
+    assert handover.due(seen("a b c", "b"), 0) is None
+    now.chosen = is_chosen
+    assert waited_s(handover, now, 1) == wait_s

@@ -12,7 +12,7 @@ Leaders
 - The preferred leader of group N is the Nth of its voters by name, counted round.
 - Another leader hands over when the preferred one has been reachable and caught up for STEADY_S. That time doubles with each
   attempt, so that a node that fails again and again gets few.
-- A node that took over from a leader that still works was probably chosen by an operator, and keeps the group for CHOSEN_S.
+- A leader that an operator has chosen keeps the group for CHOSEN_S.
 """
 
 from __future__ import annotations
@@ -75,7 +75,6 @@ class Handover:
     def __init__(self, group: int) -> None:
         self._group = group
         self._preferred = ""
-        self._former = ""  # the last other leader, while it stays reachable
         self._steady_since_s: float | None = None
         self._attempts = 0
         self._attempt_s = 0.0
@@ -84,12 +83,10 @@ class Handover:
         """The node to hand over to now. Call it every second or so, with the members as this node sees them."""
         before, self._preferred = self._preferred, preferred(self._group, reply)
         if before != self._preferred:
-            self._former, self._steady_since_s, self._attempts = "", None, 0
+            self._steady_since_s, self._attempts = None, 0
         if reply.leader != reply.name:
-            self._former, self._steady_since_s = reply.leader or self._former, None
+            self._steady_since_s = None
             return None
-        if (former := find(reply, self._former)) is None or not former.reachable:
-            self._former = ""
         heir = find(reply, self._preferred)
         if heir is None or heir.name == reply.name or not heir.reachable or heir.lag > CLOSE or heir.HasField("image"):
             self._steady_since_s = None
@@ -98,7 +95,7 @@ class Handover:
             self._attempts = 0
         if self._steady_since_s is None:
             self._steady_since_s = now_s
-        if now_s - self._steady_since_s < (CHOSEN_S if self._former else _STEADY.delay_s(self._attempts)):
+        if now_s - self._steady_since_s < (CHOSEN_S if reply.chosen else _STEADY.delay_s(self._attempts)):
             return None
         self._steady_since_s, self._attempts, self._attempt_s = None, self._attempts + 1, now_s
         return heir

@@ -67,8 +67,7 @@ def transfer(
 ) -> None:
     """Transfer leadership to another node."""
     with asked(server, admin_at) as cluster:
-        client = cluster.of_group(group)
-        reply = client.transfer(to)
+        reply, client = cluster.choose_leader(group, to), cluster.of_group(group)
         until = time.monotonic() + _TOLD_S
         while not reply.leader and time.monotonic() < until:  # the former leader does not know the new one yet
             time.sleep(_POLL_S)
