@@ -228,7 +228,7 @@ def renew(
 
 def stop(data: Path) -> None:
     """Stop the server that runs in this directory, if there is one. Raises ClientError."""
-    lock = data / "state" / "keelfs.lock"
+    lock = group_directory.lock(data)
     pid = local_plan.holder(lock)
     if pid is None:
         return

@@ -126,7 +126,7 @@ def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPla
         raise ClientError(f"{directory} holds {holds}; leave --nodes out, or use another directory", exit_code=ExitCode.USAGE)
     if found is not None:
         return found
-    if (directory / "state" / "keelfs.lock").exists():
+    if group_directory.lock(directory).exists():
         advice = f"start it with: {command('server', '--data', directory)}"
         raise ClientError(f"{directory} is the data directory of a server; {advice}", exit_code=ExitCode.USAGE)
     if count is not None and count > 1:
@@ -245,7 +245,7 @@ def holder(path: Path) -> int | None:
 
 def running(made: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> dict[str, int]:
     """The processes of the running nodes, by name."""
-    found = {node.name: holder(made.data(node) / "state" / "keelfs.lock") for node in nodes or made.nodes}
+    found = {node.name: holder(group_directory.lock(made.data(node))) for node in nodes or made.nodes}
     return {name: pid for name, pid in found.items() if pid is not None}
 
 

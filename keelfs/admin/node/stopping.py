@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keelfs.admin.mounting.unmounting import require_clean_end, unmount_and_store
-from keelfs.admin.node import local_plan
+from keelfs.admin.node import group_directory, local_plan
 from keelfs.admin.node.local_plan import META
 from keelfs.admin.node.processes import end
 from keelfs.base.errors import ClientError
@@ -25,7 +25,7 @@ def stop(directory: Path) -> list[str]:
     """Stop everything and wait. Returns descriptions of what was stopped. Raises ClientError, also for other directories."""
     plan = local_plan.load(directory)
     places = [plan.data(node) for node in plan.nodes] if plan is not None else [directory, directory / META]
-    locks = {place: place / "state" / "keelfs.lock" for place in places}
+    locks = {place: group_directory.lock(place) for place in places}
     if plan is None and not any(lock.exists() for lock in locks.values()):
         raise ClientError(f"{directory} is not a directory of 'keelfs up' or 'keelfs server'", exit_code=ExitCode.USAGE)
     ended = []
