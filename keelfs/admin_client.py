@@ -282,8 +282,8 @@ class AdminClient:
         """Let the leader back up a volume; returns the backup as JSON."""
         return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_WHOLE_TREE_S).backup_json)
 
-    def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool, group: int = 0) -> admin_pb2.LoadProgress:
-        request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt, group=group)
+    def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
+        request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)
         return self._call("BeginLoad", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
 
     def load_nodes(self, volume: int, batch: int, nodes: bytes) -> None:
@@ -530,9 +530,9 @@ class AdminClient:
 
     def choose_leader(self, group: int, name: str = "") -> admin_pb2.MembersReply:
         """An operator's transfer in one Raft group. The new leader does not hand back at once (admin/node/group_rules.py)."""
-        client, has_groups = self.of_group(group), group != 1 or bool(self.groups())
+        client = self.of_group(group)  # this one, if the cluster has one group
         reply = client.transfer(name)
-        return client.transfer(keep=True) if has_groups else reply
+        return reply if client is self else client.transfer(keep=True)
 
     def finalize(self) -> admin_pb2.FinalizeReply:
         """Raise the format of the state to the newest that all nodes support."""
