@@ -79,7 +79,7 @@ class Copy(Catalog):
             raise
 
     async def _follow(self) -> None:
-        poll, trouble = admin_pb2.ReadCatalogRequest(group=self._resources.config.group), ""
+        poll = admin_pb2.ReadCatalogRequest(group=self._resources.config.group)
         while True:
             poll.load.CopyFrom(self.load)
             began_s, began_ns = self._resources.clock(), self._writes.now_ns
@@ -87,16 +87,15 @@ class Copy(Catalog):
                 reply = await self.calls.call(FIRST, "ReadCatalog", poll, _CALL_S)
                 await self._take(reply)
             except (CallFailed, FsError, CorruptState, ReplicationError) as error:
-                if not trouble:
+                if self._failing_since_s is None:
                     self._failing_since_s = began_s
                     _log.warning("cannot copy the catalog, so changes of grants do not arrive; retrying", why=str(error))
-                trouble = str(error)
                 await asyncio.sleep(_AGAIN_S)
             else:
-                if trouble:
+                if self._failing_since_s is not None:
                     self._failing_since_s = None
                     _log.info("the catalog is current again")
-                poll.leadership, poll.changes, trouble = reply.leadership, reply.changes, ""
+                poll.leadership, poll.changes = reply.leadership, reply.changes
                 self._current_ns = began_ns
 
     async def _take(self, reply: admin_pb2.ReadCatalogReply) -> None:
