@@ -11,11 +11,12 @@ import errno
 import json
 import time
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine, Iterable
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
+from unittest import mock
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease.router import Router
@@ -36,6 +37,7 @@ from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import DETACHED
+from keelfs.metaserver.session.turns import Share
 from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
@@ -67,6 +69,11 @@ class _Leader(LeaderState):
 
 def _fail(error: BaseException) -> None:
     raise error
+
+
+async def _at_once(_: Share, items: Iterable[T]) -> AsyncIterator[T]:
+    for item in items:
+        yield item
 
 
 def _outcome(work: Coroutine[Any, Any, T]) -> T:
@@ -127,7 +134,8 @@ class LocalMeta:
         attach = self.session.attach("vol", b"", "test")
         attach.leases = attach.reserves_owners = self._leases
         beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), Caller("", insecure=True))
-        self._live, self._stream = _outcome(beginning)
+        with mock.patch.object(Share, "paced", _at_once):  # a pause of this process would use up the turn
+            self._live, self._stream = _outcome(beginning)
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self.session.id, self.session.secret = attached.session, attached.secret
         self.attachment = replace(self.attachment, limited=attached.limited)
