@@ -1,11 +1,14 @@
-"""Benchmarks write their own tables into docs/benchmarks.md, each between its two markers."""
+"""Benchmarks write their own tables into docs/benchmarks.md, each between its two markers, and note the commit."""
 
 from __future__ import annotations
 
+import re
+import subprocess
 from pathlib import Path
 from typing import Final
 
 DOCUMENT: Final = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
+_COMMITS: Final = "commits"
 
 
 def recorded(name: str, document: Path = DOCUMENT) -> str:
@@ -15,7 +18,32 @@ def recorded(name: str, document: Path = DOCUMENT) -> str:
 
 
 def record(name: str, text: str, document: Path = DOCUMENT) -> None:
-    """Replace the text between these markers."""
+    """Replace the text between these markers. If the document lists the commits of its tables, update that list."""
+    _replace(name, text, document)
+    if known := commits(document):
+        known[name] = _checked_out(document.parent)
+        tables = {commit: [f"`{one}`" for one in known if known[one] == commit] for commit in known.values()}
+        rows = [f"| {commit} | {', '.join(names)} |" for commit, names in tables.items()]
+        _replace(_COMMITS, "\n".join(["| commit | tables |", "|---|---|", *rows]), document)
+
+
+def commits(document: Path = DOCUMENT) -> dict[str, str]:
+    """For each table, the commit of its last run."""
+    rows = re.findall(r"^\| (.+?) \| (`.+`) \|$", recorded(_COMMITS, document), re.MULTILINE)
+    return {name: commit for commit, names in rows for name in re.findall("`(.+?)`", names)}
+
+
+def _checked_out(directory: Path) -> str:
+    """Changes in `docs` do not count, because the benchmarks write there."""
+
+    def git(*words: str) -> str:
+        return subprocess.run(["git", *words], cwd=directory, capture_output=True, text=True, check=False).stdout.strip()
+
+    is_changed = git("status", "--porcelain", "--untracked-files=no", "--", ":/", ":(top,exclude)docs")
+    return (git("rev-parse", "--short=8", "HEAD") or "unknown") + (", with changes" if is_changed else "")
+
+
+def _replace(name: str, text: str, document: Path) -> None:
     begin, end = _markers(name)
     before, _, rest = document.read_text().partition(begin)
     # Without the blank line, the site's Markdown reads the marker as a row of the last table.

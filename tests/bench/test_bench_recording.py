@@ -1,0 +1,36 @@
+"""Each recorded table names the commit that it measured."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+from bench import recording
+
+
+def git(checkout: Path, *words: str) -> str:
+    command = ["git", "-c", "user.name=test", "-c", "user.email=test@localhost", *words]
+    return subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def test_a_table_names_its_commit_and_says_if_the_code_was_changed(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    (document := tmp_path / "docs/benchmarks.md").write_text(recording.DOCUMENT.read_text())
+    (tmp_path / "code.py").write_text("")
+    for command in ("init -q", "add .", "commit -qm first"):
+        git(tmp_path, *command.split())
+    before, commit = recording.commits(document), git(tmp_path, "rev-parse", "--short=8", "HEAD")
+
+    recording.record("join", "new", document)
+    recording.record("small files", "new", document)
+    (tmp_path / "code.py").write_text("changed")
+    recording.record("urls", "new", document)
+
+    assert recording.commits(document) == before | {"join": commit, "small files": commit, "urls": f"{commit}, with changes"}
+    assert recording.recorded("join", document) == "new"
+
+
+def test_every_table_has_a_commit() -> None:
+    tables = set(re.findall(r"<!-- (.+): begin -->", recording.DOCUMENT.read_text()))
+    assert set(recording.commits()) == tables - {"commits"}
