@@ -154,7 +154,7 @@ data:
       "parameters": {
         "cache": "emptyDir",
         "cacheSize": "2Gi",
-        "mountImage": "localhost/keelfs:0.2.0",
+        "mountImage": "localhost/keelfs:0.3.0",
         "mountMemoryLimit": "2Gi"
       },
       "podOptions": {
@@ -477,7 +477,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.2.0
+        image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -573,7 +573,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
-        image: localhost/keelfs:0.2.0
+        image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         name: check
         resources:
@@ -713,7 +713,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.2.0
+        image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -950,7 +950,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.2.0
+        image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -1025,7 +1025,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        image: localhost/keelfs:0.2.0
+        image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         name: join
         resources:
@@ -1092,7 +1092,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-7ab42cf2
+  name: keelfs-setup-cbbde7c9
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
@@ -1122,7 +1122,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.2.0
+        image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         name: setup
         resources:
@@ -1187,7 +1187,7 @@ spec:
             envFrom:
             - secretRef:
                 name: bucket
-            image: localhost/keelfs:0.2.0
+            image: localhost/keelfs:0.3.0
             imagePullPolicy: IfNotPresent
             name: setup
             resources:
