@@ -183,7 +183,7 @@ async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> M
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
     router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
-    if config.worker is not None:  # its successor would resume the session at the URL as given, so it follows no junction
+    if config.worker is not None:
         return await config.worker.connect(
             config.url, name, access=config.access, options=attach, router=router, node=config.node
         )
@@ -215,9 +215,9 @@ async def _serve_parts(
         os.fspath(config.mountpoint),
         read_only=options.read_only,
         is_proven=worker is not None and worker.is_proven,
-        write_log=None if worker is None else worker.records.writes.file,
+        write_log=None if worker is None else worker.tree.top.write_log,
     )
-    store, data, reservation, keyring = parts
+    store, data, reservation, _ = parts
     await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, reservation)
     enable_set_aside(
@@ -228,8 +228,7 @@ async def _serve_parts(
     follow_settings(meta, parts, files, sync=options.sync)
     _warn_of_new_terms(meta)
     if worker is not None:
-        worker.records.writes.encrypt_with(keyring.data_keys.values())
-        await worker.recover(data, files, config.buffer_bytes // 2)
+        await worker.recover(parts, files, config.buffer_bytes // 2)
     operations: Operations = files if config.squash.who == "none" else SquashedCalls(files, config.squash)
     if skips_opens:
         operations = SnapshotCalls(files, meta)
@@ -268,11 +267,8 @@ def _with_attached(
         squash = config.under(meta.terms).squash
         return files if squash.who == "none" else SquashedCalls(files, squash)
 
-    # A successor would have neither the sessions of attached volumes nor their written data.
-    refusal = "" if config.worker is None else "a mount with takeover crosses no junction"
-    return cross_junctions(
-        config, top, parts, stack, read_only=options.read_only, sync=options.sync, refusal=refusal, adapt=adapt
-    )
+    log = None if config.worker is None else config.worker.tree
+    return cross_junctions(config, top, parts, stack, read_only=options.read_only, sync=options.sync, log=log, adapt=adapt)
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:

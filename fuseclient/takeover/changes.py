@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from keelfs.client.attr import Attr
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import RecordedRequests
-from keelfs.fuseclient.takeover.slots import Record, Slots
+from keelfs.fuseclient.takeover.slots import Record, Section
 from keelfs.fuseclient.takeover.writes import FileWrites, RecordedWrites
 from keelfs.protos import meta_pb2 as pb
 
@@ -50,6 +50,7 @@ class RecordedChange:
     slot: int | None = None
     seq: int = 0
     parts: Sequence[RecordedChange] = ()
+    is_inherited: bool = False
 
     @property
     def attr(self) -> bytes:
@@ -58,7 +59,10 @@ class RecordedChange:
 
 
 class RecordedChanges:
-    def __init__(self, slots: Slots, requests: RecordedRequests, writes: RecordedWrites) -> None:
+    """Those of one volume. The names of their outcomes begin with `prefix`."""
+
+    def __init__(self, slots: Section, requests: RecordedRequests, writes: RecordedWrites, prefix: str) -> None:
+        self.prefix = prefix
         self._slots = slots
         self._requests = requests
         self._writes = writes
@@ -89,6 +93,7 @@ class RecordedChanges:
             kind = request.WhichOneof("op") or ""
             by_order[record.order] = RecordedChange(request, kind, record.order, unique, response, file, mark, record.slot, seq)
         for change in by_order.values():
+            change.is_inherited = True
             if change.seq:
                 self.sent[change.seq] = change
             else:
@@ -228,13 +233,13 @@ class RecordedChanges:
         if change.file is not None:
             change.file.committed(change.mark, append=change.request.commit_slices.append)
         elif change.unique:
-            self._requests.keep(change.unique, change.kind, response)
+            self._requests.keep(change.unique, self.prefix + change.kind, response, is_inherited=change.is_inherited)
 
     def _failed(self, change: RecordedChange) -> None:
         """The change is lost, or its outcome is unknown."""
         if change.response:
             self.note_loss()
-        self._requests.keep(change.unique, change.kind, _UNKNOWN, again=True)
+        self._requests.keep(change.unique, self.prefix + change.kind, _UNKNOWN, again=True, is_inherited=change.is_inherited)
 
     def _drop(self, change: RecordedChange) -> None:
         if change.slot is not None:

@@ -14,12 +14,12 @@ from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import FATTR_CTIME
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import LeaseRouter, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover.changes import BATCH, RecordedChange, SavedSession
-from keelfs.fuseclient.takeover.records import TakeoverRecords
+from keelfs.fuseclient.takeover.records import VolumeRecords
 from keelfs.fuseclient.takeover.requests import CURRENT
 from keelfs.protos import meta_pb2 as pb
 
@@ -43,7 +43,7 @@ class RecordedSession(Session):
     `is_on_trial`: a new holder may have been given other servers than the mount's. That they do not know the session must cost
     no lock, so until the first attach an expiry is not recorded. `was_dormant`: the session has expired in this process."""
 
-    def __init__(self, records: TakeoverRecords, *, is_on_trial: bool) -> None:
+    def __init__(self, records: VolumeRecords, *, is_on_trial: bool) -> None:
         super().__init__(FrameLimits())
         self.was_dormant = False
         self._is_on_trial = is_on_trial
@@ -128,7 +128,7 @@ class RepeatedChanges:
     """Answers a change from the records if the kernel repeats a request for which an earlier worker has made it.
     `drop_caches` is called first, because that answer may be out of date."""
 
-    def __init__(self, records: TakeoverRecords, session: Session) -> None:
+    def __init__(self, records: VolumeRecords, session: Session) -> None:
         self.drop_caches: Callable[[], None] = lambda: None
         self._records = records
         self._session = session
@@ -141,7 +141,7 @@ class RepeatedChanges:
         # A change of only the ctime is an idle one, which another request has made (files/idle_changes.py).
         is_own = kind in _ONCE and not (kind == "setattr" and request.setattr.valid == FATTR_CTIME)
         request.id = unique if is_own else 0
-        first = requests.repeated(unique, kind or "") if is_own and requests.earlier else None
+        first = requests.repeated(unique, f"{self._records.changes.prefix}{kind}") if is_own and requests.earlier else None
         if first is None:
             return None
         if kind in _OPENING and not first.errno:
@@ -169,12 +169,12 @@ class WorkerSession:
 
     def __init__(
         self,
-        records: TakeoverRecords,
+        records: VolumeRecords,
         url: VolumeUrl,
         name: str,
         access: Access,
         options: pb.Attach,
-        router: type[Router] | None,
+        router: Callable[[MetaClient], LeaseRouter] | None,
         node: str,
         *,
         is_on_trial: bool,
@@ -191,19 +191,23 @@ class WorkerSession:
         self._records = records
         self._is_on_trial = is_on_trial
         self._router = self.meta.router if isinstance(self.meta.router, Router) else None
+        self._saved = records.changes.session
+        self._created = [] if self._saved is None else self._restore(self._saved)
+        self._is_attached = False
+        if self._router is not None:
+            self._record_leases(self._router)
 
     async def attach(self) -> None:
         """If the records have a session, this waits for the servers however long it takes. Raises ClientError; on trial, also
-        rather than begin another session."""
-        saved = self._records.changes.session
-        if saved is not None:
-            self._restore(saved)
-        if self._router is not None:
-            self._record_leases(self._router)
-        if saved is None:
+        rather than begin another session. It may be called again."""
+        if self._is_attached:
+            return
+        if self._saved is None:
             await self.meta.connector.start()
         else:
-            await self.meta.connector.resume(saved.volume_id, saved.root, needs_session=self._is_on_trial)
+            await self.meta.connector.resume(self._saved.volume_id, self._saved.root, needs_session=self._is_on_trial)
+            asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, self._created)
+        self._is_attached = True
 
     def report_loss(self) -> None:
         """Let the next fsync report that changes of an earlier worker are lost. Without leases, there were none to lose."""
@@ -217,20 +221,24 @@ class WorkerSession:
         if self._router is not None:
             self._router.held.return_all()
 
-    def _restore(self, saved: SavedSession) -> None:
+    def _restore(self, saved: SavedSession) -> list[int]:
+        """Returns the files that unanswered requests of the kernel have created."""
         records = self._records
+        opening = [records.changes.prefix + kind for kind in _OPENING]
         self.inherited_id, self.inherited = saved.number, self.session.restore(saved)
         created = [
             Attr(response.attr).ino
             for outcomes in records.requests.earlier.values()
             for name, response in outcomes.items()
-            if name in _OPENING and response.attr
+            if name in opening and response.attr
         ]
         for ino in (*records.inherited_inodes, *created):
             self.meta.hold(ino)
-        asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
+        return created
 
     def _release_created(self, created: list[int]) -> None:
+        if self.meta.sender.error is not None:  # the session is over
+            return
         if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._records.requests.earlier:
             asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
             return

@@ -8,9 +8,10 @@ import errno
 import struct
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.operations import Caller, Operations
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.fuseclient.kernel import codec
@@ -22,9 +23,7 @@ from keelfs.fuseclient.kernel.routes import OnSignal, Port, Reply, Route
 from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
-
-if TYPE_CHECKING:
-    from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.fuseclient.takeover.tree import RecordedTree
 
 #: A request gets EIO when this many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10
@@ -52,9 +51,9 @@ class RecordingDriver(KernelDriver):
         self,
         connection: FuseConnection,
         operations: Operations,
-        caches: MetadataCache,
         options: DriverOptions,
         records: TakeoverRecords,
+        tree: RecordedTree,
         *,
         unmount: Callable[[], None] | None,
         meter: RequestMeter | None,
@@ -65,8 +64,8 @@ class RecordingDriver(KernelDriver):
             self._read_into(connection.buffer)
             self._senders = None  # a successor would know nothing of an answer that waited for its thread
         self._connection = connection
-        self._caches = caches
-        self._records = records
+        self._tree = tree
+        self._closing = BackgroundTasks()
         self._recorded = records.requests
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
@@ -83,12 +82,11 @@ class RecordingDriver(KernelDriver):
         write = self._routes[Opcode.WRITE]
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
+        self._routes[Opcode.RELEASE] = dataclasses.replace(self._routes[Opcode.RELEASE], call=self._release)
         if not self._resends:
             for unique in self._recorded.tries:
                 self._connection.refuse(unique)
-        self._port.nodes.add_all(self._caches.files)
-        self._caches.forget_all()
-        self._caches.reconnected()
+        self._port.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
 
     async def serve(self) -> None:
         asyncio.get_running_loop().call_soon(self._receive_resent)
@@ -142,7 +140,7 @@ class RecordingDriver(KernelDriver):
         number, now_s = unique & _NUMBER, time.monotonic()
         opened = self._opened_by.pop(number, None)
         if opened is not None:  # the kernel never got this handle
-            self._port.close(*opened)
+            self._close(*opened)
         blame = self._recorded.came_again(number, now_s)
         if blame >= _BLAME_MAX and opcode != Opcode.SETLKW:
             _log.error(
@@ -163,6 +161,21 @@ class RecordingDriver(KernelDriver):
         request.data.release()
         return port.operations.written_before(ino, request.fh, request.offset, first.count)
 
+    def _release(self, port: Port, ino: int, request: codec.Release, caller: Caller) -> Awaitable[None] | None:
+        return self._close(ino, request.fh)
+
+    def _close(self, ino: int, fh: int) -> Awaitable[None] | None:
+        """The answer must wait until the file's volume is resumed. Otherwise the handle's record would stay for good."""
+        volume = self._tree.volume_of(ino)
+        if volume is not None and not volume.is_resumed.is_set():
+            return self._closing.start(self._close_later(volume.is_resumed, ino, fh))
+        self._port.close(ino, fh)
+        return None
+
+    async def _close_later(self, is_resumed: asyncio.Event, ino: int, fh: int) -> None:
+        await is_resumed.wait()
+        self._port.close(ino, fh)
+
     def _answer_later(
         self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
     ) -> None:
@@ -177,7 +190,8 @@ class RecordingDriver(KernelDriver):
     def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
         if route.opcode in _OPENING:
             file, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
-            self._records.opened(file, opened.fh, unique & _NUMBER)
+            if (volume := self._tree.volume_of(file)) is not None:
+                volume.records.opened(file, opened.fh, unique & _NUMBER)
         super()._send(unique, route, ino, value, reply)
         if self._recorded.open:
             self._recorded.answered(unique & _NUMBER)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.slots import Record, Slots
+from keelfs.fuseclient.takeover.slots import Record, Section
 
 
 class Notes:
-    def __init__(self, slots: Slots) -> None:
+    def __init__(self, slots: Section) -> None:
         self._slots = slots
         self._slot_of: dict[bytes, int] = {}
         self.inherited: dict[bytes, bytes] = {}  # as earlier workers left them
@@ -15,6 +15,10 @@ class Notes:
     def load(self, record: Record) -> None:
         self.inherited[record.head] = self._slots.data(record.slot)
         self._replace(record.head, record.slot)
+
+    def take(self, prefix: bytes) -> dict[bytes, bytes]:
+        """The inherited notes whose names begin so, by the rest of the name. They are returned once."""
+        return {name[len(prefix) :]: self.inherited.pop(name) for name in list(self.inherited) if name.startswith(prefix)}
 
     def set(self, name: bytes, value: bytes | None) -> None:
         """None removes the note. If the worker dies meanwhile, the next one finds the old value or the new one."""

@@ -2,13 +2,14 @@
 
     requests.py   outcomes of the kernel's unanswered requests        changes.py   the session, and its unanswered changes
     writes.py     written data that is not committed                  here         open files and locks
-    notes.py      what other parts leave for the successor
+    notes.py      what other parts leave for the successor            tree.py      junctions, and the volumes of inodes
 
-The invariants are T1 to T6 in docs/internals/invariants.md.
+The invariants are T1 to T7 in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
 
+import itertools
 import struct
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -23,8 +24,8 @@ from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import RecordedChanges
 from keelfs.fuseclient.takeover.notes import Notes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
-from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
-from keelfs.fuseclient.takeover.writes import RecordedWrites
+from keelfs.fuseclient.takeover.slots import Damaged, Record, Section, Slots
+from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
 RECORDS_FILE: Final = "records"
 
@@ -39,23 +40,19 @@ class OpenHandle(NamedTuple):
     slot: int
 
 
-class TakeoverRecords:
-    """Implements LockLog (files/locks.py). Create it with `open_records`."""
+class VolumeRecords:
+    """The records of one volume's session. Implements LockLog (files/locks.py)."""
 
-    def __init__(self, slots: Slots) -> None:
-        """Raises Damaged."""
+    def __init__(self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, found: list[Record]) -> None:
+        """`prefix`: see RecordedChanges. Raises Damaged."""
         self.slots = slots
-        self.requests = RecordedRequests(slots)
-        self.writes = RecordedWrites(slots, self.requests)
-        self.changes = RecordedChanges(slots, self.requests, self.writes)
-        self.notes = Notes(slots)
+        self.requests = requests
+        self.writes = RecordedWrites(slots, requests, space)
+        self.changes = RecordedChanges(slots, requests, self.writes, prefix)
         self.handles: dict[int, OpenHandle] = {}
         self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle
         self.waits: dict[int, int] = {}  # the slots by seq
-        try:
-            self._load(slots.load())
-        except (struct.error, DecodeError, UnicodeDecodeError) as error:
-            raise Damaged(f"a record is malformed: {error}") from error
+        self._load(found)
         #: What earlier workers held, even if the session turns out to be over.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
         if self.changes.session is None:
@@ -72,13 +69,10 @@ class TakeoverRecords:
             kinds.BATCH: changes.append,
             kinds.WRITE: self.writes.load,
             kinds.ENCRYPTED_WRITE: self.writes.load,
-            kinds.OUTCOME: self.requests.load,
-            kinds.TRIES: self.requests.load,
             kinds.HANDLE: self._load_handle,
             kinds.LOCK: self._load_lock,
             kinds.WAIT: self._load_wait,
             kinds.LOSS: self._load_loss,
-            kinds.NOTE: self.notes.load,
         }
         for record in found:
             if record.kind in loaders:
@@ -160,6 +154,63 @@ class TakeoverRecords:
             self.slots.drop(self.waits.pop(seq))
 
 
+class TakeoverRecords:
+    """All records of a mount. Create it with `open_records`. `attached`: by name, the volumes that have a session."""
+
+    were_lost = False  # earlier workers had records that this one could not use
+
+    def __init__(self, slots: Slots) -> None:
+        """Raises Damaged."""
+        self.slots = slots
+        self.space = WriteSpace()
+        self.attached: dict[str, VolumeRecords] = {}
+        sections: dict[int, list[Record]] = {}
+        for record in slots.load():
+            sections.setdefault(record.section, []).append(record)
+        first = Section(slots, 0, found := sections.pop(0, []))
+        self.requests, self.notes = RecordedRequests(first), Notes(first)
+        loaders = {kinds.OUTCOME: self.requests.load, kinds.TRIES: self.requests.load, kinds.NOTE: self.notes.load}
+        try:
+            for record in found:
+                if record.kind in loaders:
+                    loaders[record.kind](record)
+            self.top = self._volume(first, "", [record for record in found if record.kind not in loaders])
+            for name, value in self.notes.take(kinds.SECTION_NOTE).items():
+                found = sections.pop(number := int(value), [])
+                self.attached[name.decode()] = self._volume(Section(slots, number, found), f"{name.decode()}/", found)
+        except (struct.error, DecodeError, ValueError) as error:
+            raise Damaged(f"a record is malformed: {error}") from error
+        if sections:
+            raise Damaged("some records belong to no volume")
+
+    def _volume(self, section: Section, prefix: str, found: list[Record]) -> VolumeRecords:
+        self.space.volumes += 1
+        return VolumeRecords(section, self.requests, self.space, prefix, found)
+
+    @property
+    def handles(self) -> dict[int, OpenHandle]:
+        """Of all volumes."""
+        return {fh: handle for one in (self.top, *self.attached.values()) for fh, handle in one.handles.items()}
+
+    def add(self, name: str) -> VolumeRecords:
+        """Begin the records of an attached volume."""
+        used = {one.slots.number for one in self.attached.values()}
+        number = next(number for number in itertools.count(1) if number not in used)
+        self.notes.set(kinds.SECTION_NOTE + name.encode(), b"%d" % number)
+        self.attached[name] = self._volume(Section(self.slots, number), f"{name}/", [])
+        return self.attached[name]
+
+    def remove(self, name: str) -> None:
+        """Drop them, once its session is over."""
+        records = self.attached.pop(name)
+        records.end_session()
+        for fh in list(records.handles):
+            records.closed(fh)
+        records.changes.loss_reported()
+        self.notes.set(kinds.SECTION_NOTE + name.encode(), None)
+        self.space.volumes -= 1
+
+
 def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
     """The records in a state directory. `continues`: an earlier worker has served the mount, so they must exist. If they
     cannot be used, the mount goes on with new ones, and reports the loss to programs. Raises ClientError."""
@@ -177,7 +228,8 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         draft = path.with_suffix(".next")
         draft.unlink(missing_ok=True)
         records = _read(draft)
-        records.changes.note_loss()
+        records.top.changes.note_loss()
+        records.were_lost = True
         draft.replace(path)
     except OSError as error:
         raise ClientError(f"cannot use the takeover records {path}: {error.strerror}") from error

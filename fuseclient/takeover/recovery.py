@@ -1,4 +1,4 @@
-"""Rebuilds the open files, written data and locks of earlier workers, before the successor reads a request.
+"""Rebuilds the open files, written data and locks of earlier workers, before the successor serves the volume.
 
 Recovery only reads records, or changes them as a serving worker does. So it may die at any point, too (invariant T5).
 """
@@ -16,7 +16,7 @@ from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.fuseclient.takeover.client import WorkerSession
-from keelfs.fuseclient.takeover.records import TakeoverRecords
+from keelfs.fuseclient.takeover.records import VolumeRecords
 from keelfs.fuseclient.takeover.writes import RecordedWrite, RecordedWrites
 from keelfs.protos import meta_pb2 as pb
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 
-async def recover(records: TakeoverRecords, worker: WorkerSession, files: FileSystem) -> None:
+async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSystem) -> None:
     """The session may end at any `await`. Then the records drop what is lost, so read them anew after each."""
     meta = worker.meta
     # The earlier workers' changes come first: the attributes below must include them, and later writes go on top of them.
@@ -55,11 +55,9 @@ async def recover(records: TakeoverRecords, worker: WorkerSession, files: FileSy
             files.locks.release(key.ino, fh)
     for file in opened:
         files.io.closed(file)
-    if records.changes.loss_slot is not None:
-        worker.report_loss()
 
 
-async def _cancel_wait(records: TakeoverRecords, meta: MetaClient, seq: int) -> None:
+async def _cancel_wait(records: VolumeRecords, meta: MetaClient, seq: int) -> None:
     """The kernel asks for the lock again. If it was granted meanwhile, its owner gets it at once."""
     try:
         await meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
@@ -68,7 +66,7 @@ async def _cancel_wait(records: TakeoverRecords, meta: MetaClient, seq: int) -> 
     records.waited(seq)
 
 
-def _open(records: TakeoverRecords, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
+def _open(records: VolumeRecords, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
     handles: dict[int, set[int]] = {ino: set() for ino in attrs}
     for fh, handle in records.handles.items():
         handles[handle.ino].add(fh)
@@ -107,7 +105,7 @@ def _offset(file: OpenFile, write: RecordedWrite) -> int:
     return file.data.append_at if write.append or not write.size else write.offset
 
 
-def _lose(records: TakeoverRecords, ino: int, error: BaseException) -> None:
+def _lose(records: VolumeRecords, ino: int, error: BaseException) -> None:
     if not (isinstance(error, FsError) and error.errno == errno.ENOENT):
         _log.error("an open file cannot be taken over; its unsaved data is lost", ino=ino, why=str(error))
         records.changes.note_loss()

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.slots import Record, Slots
+from keelfs.fuseclient.takeover.slots import Record, Section
 from keelfs.protos import meta_pb2 as pb
 
 #: The request on whose behalf the code runs. Its tasks inherit the value.
@@ -22,7 +22,7 @@ _TRIES: Final = ""
 
 
 class RecordedRequests:
-    def __init__(self, slots: Slots) -> None:
+    def __init__(self, slots: Section) -> None:
         self._slots = slots
         #: By request: the slots of its records, by the name of the operation.
         self.open: dict[int, dict[str, int]] = {}
@@ -65,14 +65,15 @@ class RecordedRequests:
         self.open.setdefault(unique, {})
         self._replace(unique, _TRIES, self._slots.put(kinds.TRIES, self._slots.next_order(), head))
 
-    def keep(self, unique: int, name: str, response: bytes, *, again: bool = False) -> None:
-        """Record the outcome of an unanswered request's first change of this kind. `again`: in place of the recorded one."""
+    def keep(self, unique: int, name: str, response: bytes, *, again: bool = False, is_inherited: bool = False) -> None:
+        """Record the outcome of an unanswered request's first change of this kind. `again`: in place of the recorded one.
+        `is_inherited`: an earlier worker has made the change."""
         kept = self.open.get(unique)
         if kept is None or (name in kept and not again):
             return
         head = kinds.OUTCOME_HEAD.pack(unique) + name.encode()
         self._replace(unique, name, self._slots.put(kinds.OUTCOME, self._slots.next_order(), head, response))
-        if unique in self._expected:
+        if is_inherited:
             self.earlier[unique][name] = pb.Response.FromString(response)
 
     def repeated(self, unique: int, name: str) -> pb.Response | None:

@@ -4,6 +4,8 @@
     slabs, 1088 KiB     slots of 17 * 2**k bytes, so that a write of 2**n bytes fits with its header
     slot                kind (0: free), checksum, order, two lengths, head, data
 
+The top 16 bits of an order are the number of the record's section. Each attached volume has one; the rest is in section 0.
+
 A record exists from the moment that its first byte is stored, and until that byte is cleared (invariant T1). Records never
 move or change. Nothing is synced: the records end with the machine, as the mount does.
 """
@@ -11,10 +13,12 @@ move or change. Nothing is synced: the records end with the machine, as the moun
 from __future__ import annotations
 
 import contextlib
+import itertools
 import mmap
 import os
 import struct
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -23,7 +27,8 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
-FORMAT_VERSION: Final = 1
+#: Format 2 adds junctions. A file has format 1 until its mount meets one, so that release 0.2 can continue other mounts.
+FORMAT_VERSION: Final = 2
 SLABS_MAX: Final = 512
 MISSING: Final = -1  # instead of the slot of a record that found no room
 
@@ -37,6 +42,7 @@ _SLAB_BYTES: Final = 17 << _LARGEST
 _FILE_BYTES: Final = _HEADER_BYTES + SLABS_MAX * _SLAB_BYTES
 _SLOT: Final = struct.Struct("<IQII")  # after the kind: checksum, order, bytes of the head, bytes of data
 _HEAD_AT: Final = 1 + _SLOT.size
+_ORDER_BITS: Final = 48
 _PRIME: Final = 2**32 - 5  # folds the numbers of a slot into the checksum's first value
 _CHECKED_BYTES: Final = 512  # of the data; all of it would slow large writes down
 
@@ -52,6 +58,10 @@ class Record(NamedTuple):
     kind: int
     order: int
     head: bytes
+
+    @property
+    def section(self) -> int:
+        return self.order >> _ORDER_BITS
 
 
 class Slots:
@@ -72,10 +82,9 @@ class Slots:
         self._sizes = bytearray(self._map[_TABLE_AT : _TABLE_AT + SLABS_MAX])
         self._free: list[list[int]] = [[] for _ in range(_LARGEST + 1)]
         self._missing = 0
-        self._order = 0
 
     def load(self) -> list[Record]:
-        """All records, oldest first. Call this once, before `put`. Raises Damaged."""
+        """All records by section, oldest first. Call this once, before `put`. Raises Damaged."""
         if self._map[_INCOMPLETE_AT]:
             raise Damaged("it had no room for some records")
         records = []
@@ -87,9 +96,7 @@ class Slots:
                     records.append(self._read(at, 17 << size))
                 else:
                     self._free[size].append(at)
-        records.sort(key=lambda record: record.order)
-        self._order = records[-1].order if records else 0
-        return records
+        return sorted(records, key=lambda record: record.order)
 
     def _read(self, at: int, room: int) -> Record:
         checksum, order, head_bytes, data_bytes = _SLOT.unpack_from(self._map, at + 1)
@@ -105,9 +112,8 @@ class Slots:
         start = at + _HEAD_AT + head_bytes
         return self._map[start : start + data_bytes]
 
-    def next_order(self) -> int:
-        self._order += 1
-        return self._order
+    def raise_format(self) -> None:
+        self._map[: _START.size] = _START.pack(_MAGIC, FORMAT_VERSION)
 
     def put(self, kind: int, order: int, head: bytes, data: bytes | memoryview = b"") -> int:
         """Add a record, and return its slot. Without space, the file is incomplete until that record is dropped."""
@@ -172,6 +178,15 @@ class Slots:
         os.close(self._fd)
 
 
+class Section:
+    """The part of the file that one volume uses. `found`: its records, oldest first."""
+
+    def __init__(self, slots: Slots, number: int, found: Sequence[Record] = ()) -> None:
+        self.number = number
+        self.put, self.drop, self.data = slots.put, slots.drop, slots.data
+        self.next_order = itertools.count((found[-1].order if found else number << _ORDER_BITS) + 1).__next__
+
+
 def _slots_of(slab: int, size: int) -> range:
     start = _HEADER_BYTES + slab * _SLAB_BYTES
     return range(start, start + _SLAB_BYTES, 17 << size)
@@ -180,16 +195,16 @@ def _slots_of(slab: int, size: int) -> range:
 def _create(path: Path) -> None:
     draft = path.with_suffix(".new")
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(_START.pack(_MAGIC, FORMAT_VERSION).ljust(_HEADER_BYTES, b"\0"))
+        file.write(_START.pack(_MAGIC, 1).ljust(_HEADER_BYTES, b"\0"))
         file.truncate(_FILE_BYTES)
     draft.replace(path)
 
 
 def _require_readable(fd: int, path: Path) -> None:
     magic, version = _START.unpack(os.pread(fd, _START.size, 0).ljust(_START.size, b"\0"))
-    if magic == _MAGIC and version != FORMAT_VERSION:
+    if magic == _MAGIC and not 1 <= version <= FORMAT_VERSION:
         raise ClientError(
-            f"{path} has format {version}, and this release of KeelFS reads format {FORMAT_VERSION}; "
+            f"{path} has format {version}, and this release of KeelFS reads formats up to {FORMAT_VERSION}; "
             "continue the mount with the release that wrote it"
         )
     if magic != _MAGIC or os.fstat(fd).st_size != _FILE_BYTES:

@@ -15,31 +15,30 @@ import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access
 from keelfs.client.statistics.meter import RequestMeter
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import VolumeUrl, following
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.fuseclient.takeover.client import WorkerSession
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
-from keelfs.fuseclient.takeover.recovery import recover
+from keelfs.fuseclient.takeover.tree import RecordedTree
+from keelfs.fuseclient.takeover.volume import RecordedVolume
 from keelfs.fuseclient.takeover.worker_lock import lock_for_life
-from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.assembly import DataParts
     from keelfs.client.filesystem import FileSystem
 
 LEAVE_SIGNAL: Final = signal.SIGUSR1
@@ -69,9 +68,7 @@ def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
 class Worker:
     """`continues`: an earlier worker has served the mount. `is_proven`: one with the same settings."""
 
-    _session: WorkerSession
-    _data: StoreDataPath
-    _files: FileSystem
+    tree: RecordedTree  # after `connect`
 
     def __init__(
         self,
@@ -139,25 +136,26 @@ class Worker:
                 exit_after(self._channel, error)
             raise
 
-    async def connect(
-        self, url: VolumeUrl, name: str, *, access: Access, options: pb.Attach, router: type[Router] | None, node: str
-    ) -> MetaClient:
-        """Like `MetaClient.connect`, but resumes the session of an earlier worker."""
-        self._session = WorkerSession(self.records, url, name, access, options, router, node, is_on_trial=self._is_on_trial)
-        await self._session.attach()
-        return self._session.meta
+    async def connect(self, url: VolumeUrl, name: str, **options: Any) -> MetaClient:
+        """Like `MetaClient.connect`, but resumes the session of an earlier worker, and follows junctions as that one did."""
 
-    async def recover(self, data: StoreDataPath, files: FileSystem, dirty_bytes_max: int) -> None:
-        """Connect the file system to the records, and give it the state of earlier workers."""
-        records, self._data, self._files = self.records, data, files
-        records.writes.store = data.store
-        records.writes.bytes_max = min(records.writes.bytes_max, dirty_bytes_max)
-        files.locks.log = records
-        self._session.repeated.drop_caches = files.cache.forget_all
+        async def attempt(found: VolumeUrl) -> MetaClient:
+            if found != url:
+                self.records.slots.raise_format()
+                self.records.notes.set(kinds.URL_NOTE, f"{found.volume}/".encode() + found.subdir)
+            top = RecordedVolume(self.records.top, continues=self.continues, is_on_trial=self._is_on_trial)
+            self.tree = RecordedTree(self.records, top)
+            return await top.connect(found, name, **options)
+
+        volume, _, subdir = self.records.notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
+        return await following(replace(url, volume=volume.decode(), subdir=subdir) if volume else url, attempt)
+
+    async def recover(self, parts: DataParts, files: FileSystem, dirty_bytes_max: int) -> None:
+        """Connect the mounted volume's file system to the records, and give it the state of earlier workers."""
+        self.records.space.limit = min(self.records.space.limit, dirty_bytes_max)
         # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
-        files.cache.handles.begin_at(time.monotonic_ns() // 1000, above=max(records.handles, default=0))
-        if self.continues:
-            await recover(records, self._session, files)
+        files.cache.handles.begin_at(time.monotonic_ns() // 1000, above=max(self.records.handles, default=0))
+        await self.tree.top.recover(parts, files)
 
     @contextlib.asynccontextmanager
     async def driver(
@@ -176,13 +174,14 @@ class Worker:
         driver = RecordingDriver(
             connection,
             operations,
-            self._files.cache,
             chosen,
             self.records,
+            self.tree,
             unmount=mounted.unmount if is_owner else None,
             meter=meter,
         )
         driver.begin(saved.agreed, continues=self.continues)
+        self.tree.resume()
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(LEAVE_SIGNAL, self._leave, driver)
         if is_owner:
@@ -198,6 +197,7 @@ class Worker:
         if is_owner:
             with contextlib.suppress(ClientError):
                 await asyncio.to_thread(mounted.unmount)
+        await self.tree.finish()
 
     async def _open(
         self, mountpoint: Path, options: kernel_mount.MountOptions, chosen: DriverOptions
@@ -236,15 +236,12 @@ class Worker:
         if driver.has_ended:  # unmounted: there will be no successor
             return
         await asyncio.wait([asyncio.create_task(self._store(driver.stop_reading()))], timeout=DRAIN_S)
-        self._session.return_leases()
+        for volume in self.tree:
+            volume.return_leases()
         await asyncio.sleep(0.001)  # the event loop writes the frames
         os._exit(ExitCode.OK)
 
     async def _store(self, first: list[asyncio.Future[Any]]) -> None:
         if first:
             await asyncio.wait(first)
-        await self._data.store()
-        with contextlib.suppress(FsError):
-            drained = self._session.meta.drained()
-            if drained is not None:
-                await drained
+        await asyncio.gather(*(volume.store() for volume in self.tree))

@@ -3,7 +3,8 @@
 A file's appends and its other writes are committed separately, each in the order of writing. So a commit covers all writes of
 one of the two sorts up to some order (invariant T4). A successor writes the remaining ones again.
 
-The records are bounded: at half of the limit all files are flushed, and at the limit writers wait for that.
+The records are bounded: at half of the limit, a volume that is written flushes all its files. At the limit, its writers wait
+for that. They never wait for another volume, whose servers may be away.
 
 On an encrypted volume, each worker encrypts the data with a key of its own, which the records hold wrapped by a data key.
 """
@@ -14,12 +15,13 @@ import asyncio
 import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, RecordedRequests
-from keelfs.fuseclient.takeover.slots import Record, Slots
+from keelfs.fuseclient.takeover.slots import Record, Section
 from keelfs.objects import cipher
 from keelfs.protos import meta_pb2 as pb
 
@@ -43,12 +45,20 @@ class RecordedWrite(NamedTuple):
     wrapped_key: bytes = b""
 
 
-class RecordedWrites:
-    """The writes of a mount. `store` flushes all files."""
+@dataclass(slots=True)
+class WriteSpace:
+    """The bytes that the writes of a mount's volumes take in the records."""
 
-    def __init__(self, slots: Slots, requests: RecordedRequests) -> None:
+    limit: int = BYTES_MAX
+    used: int = 0
+    volumes: int = 0
+
+
+class RecordedWrites:
+    """The writes of a volume. `store` flushes all its files."""
+
+    def __init__(self, slots: Section, requests: RecordedRequests, space: WriteSpace) -> None:
         self.slots = slots
-        self.bytes_max = BYTES_MAX
         self.store: Callable[[], Coroutine[None, None, object]] | None = None
         self.files: set[FileWrites] = set()  # those with records
         self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not written again yet
@@ -59,7 +69,7 @@ class RecordedWrites:
         self._cipher: cipher.Cipher | None = None
         self._wrapped_key = b""
         self._requests = requests
-        self._bytes = 0
+        self._space = space
         self._fresh_bytes = 0  # since `store` was last called; data that cannot be stored must not cause a flush per write
         self._storing: asyncio.Task[object] | None = None
 
@@ -72,8 +82,8 @@ class RecordedWrites:
         self.inherited[ino].add(
             RecordedWrite(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv, key)
         )
-        self._bytes += size + _EXTRA_BYTES
-        self._fresh_bytes = self._bytes
+        self._space.used += size + _EXTRA_BYTES
+        self._fresh_bytes += size + _EXTRA_BYTES
         if size:
             self._requests.expect(unique)
             self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)
@@ -107,11 +117,12 @@ class RecordedWrites:
 
     def grown(self, size: int) -> Awaitable[None] | None:
         """Count a new record. Returns what the writer has to wait for."""
-        self._bytes += size + _EXTRA_BYTES
+        space = self._space
+        space.used += size + _EXTRA_BYTES
         self._fresh_bytes += size + _EXTRA_BYTES
         if self._storing is not None and not self._storing.done():
-            return _ended(self._storing) if size and self._bytes > self.bytes_max else None
-        if 2 * min(self._bytes, self._fresh_bytes) > self.bytes_max and self.store is not None:
+            return _ended(self._storing) if size and space.used > space.limit else None
+        if 2 * min(space.used, self._fresh_bytes * space.volumes) > space.limit and self.store is not None:
             self._fresh_bytes = 0
             self._storing = asyncio.get_running_loop().create_task(self.store())
         return None
@@ -120,7 +131,7 @@ class RecordedWrites:
         if write.size and write.unique in self._requests.open:
             self._requests.keep(write.unique, WRITTEN, pb.Response(count=write.size).SerializeToString())
         self.slots.drop(write.slot)
-        self._bytes -= write.size + _EXTRA_BYTES
+        self._space.used -= write.size + _EXTRA_BYTES
 
 
 class FileWrites:

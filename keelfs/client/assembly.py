@@ -39,6 +39,7 @@ from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings, seed_of
+from keelfs.client.junctions.log import TreeLog
 from keelfs.client.junctions.routing import Junctions
 from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.packer import Packer
@@ -112,6 +113,10 @@ class DataParts(NamedTuple):
 def keep_session(meta: MetaClient, access: Access, stack: contextlib.AsyncExitStack) -> None:
     """Follow renewed credentials, and end the session last."""
     stack.push_async_callback(meta.close)
+    _follow_credentials(meta, access, stack)
+
+
+def _follow_credentials(meta: MetaClient, access: Access, stack: contextlib.AsyncExitStack) -> None:
     if access.tls is not None:
         stack.callback(asyncio.create_task(CertificateWatch(meta, access.tls, access.token).run()).cancel)
 
@@ -198,35 +203,43 @@ def cross_junctions(
     read_only: bool,
     sync: bool = False,
     refusal: str = "",
+    log: TreeLog | None = None,
     adapt: Callable[[MetaClient, FileSystem], Awaitable[Operations]] | None = None,
 ) -> Junctions:
     """The top volume with those that are attached to it. They get its options, but no cache group and no data processes.
     `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what callers use for it."""
     nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # of the Raft groups that have answered
+    tree_log = log or TreeLog()
 
     async def start(volume: str) -> VolumeClient:
         if refusal:
             raise ClientError(f"{refusal}; use {replace(config.url, volume=volume, subdir=b'')}", exit_code=ExitCode.USAGE)
         async with contextlib.AsyncExitStack() as own_stack:
-            meta = await top.meta.connect_beside(volume, nodes.keys())
+            own_log = tree_log.of_volume(volume)
+            own_stack.push_async_callback(own_log.close)
+            meta = await top.meta.connect_beside(volume, nodes.keys(), own_log.connect)
             for node in meta.dialer.placement.nodes:
                 nodes.put(node, True)
-            keep_session(meta, config.access, own_stack)
+            _follow_credentials(meta, config.access, own_stack)
             own = replace(config, url=meta.url, group=None, data_processes=0, shares=parts.data.transfers)
             only_reads = read_only or meta.terms.read_only
-            own_parts = await start_data_path(own, meta, own_stack, "", read_only=only_reads)
+            own_parts = await start_data_path(
+                own, meta, own_stack, "", read_only=only_reads, is_proven=own_log.continues, write_log=own_log.write_log
+            )
             options = replace(top.files.options, atime=NOATIME) if only_reads else top.files.options
             if adapt is None:  # a kernel enforces ACLs in all volumes or in none
                 options = replace(options, acl=meta.settings.acl)
             files = FileSystem(meta, own_parts.data, options, reservation=own_parts.reservation)
             own_stack.push_async_callback(files.close)
+            files.cache.handles.count_with(top.files.cache.handles)
             enable_set_aside(meta, own_parts.data, files, str(meta.url))
             follow_settings(meta, own_parts, files, sync=sync)
             operations = files if adapt is None else await adapt(meta, files)
             await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)
+            await own_log.recover(own_parts, files)
             return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)
 
-    junctions = Junctions(top, start)
+    junctions = Junctions(top, start, tree_log)
 
     async def close() -> None:
         await junctions.volumes.close()

@@ -307,6 +307,7 @@ def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pyte
         ("--data-processes", 1),
         ("--consistency", "strong"),
         ("--squash", "all"),
+        ("--takeover",),
     ],
     ids=lambda options: options[0],
 )
@@ -319,16 +320,6 @@ def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object
     site.cluster.unmount("other")
     assert (site.here / "j/f").read_bytes() == data
     assert (site.here / "j/f").stat().st_uid == (65534 if "--squash" in options else 0)
-
-
-@pytest.mark.soak
-def test_a_mount_with_takeover_refuses_to_cross(site: Site) -> None:
-    name = site.attach("j")
-    other = site.cluster.mount("other", "--takeover", url=site.url)
-    assert errno_of(os.listdir, other / "j") == errno.EOPNOTSUPP
-    assert f"crosses no junction; use {site.cluster.url_of(name)}" in site.cluster.log("other")
-    site.cluster.unmount("other")
-    assert f"use a URL of volume '{name}'" in site.refusal("mount", "--takeover", f"{site.url}/j", other)
 
 
 def test_a_grant_does_not_reach_below_a_junction(site: Site) -> None:

@@ -227,11 +227,14 @@ def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(home: Pat
 
 
 @pytest.mark.soak
-def test_everything_is_in_use_below_a_junction(home: Path) -> None:
-    with Stage(home, raft_groups=2, attached=True) as stage:
+@pytest.mark.parametrize("takeover", [False, True], ids=["plain", "takeover"])
+def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool) -> None:
+    with Stage(home, takeover=takeover, raft_groups=2, attached=True) as stage:
         stage.start()
         in_use = use_all(stage)
         for event in (compression, another_raft_group, compaction_of_all, garbage_collection, another_store, deep_check):
+            if takeover:
+                happen(stage, killed_worker, in_use)
             happen(stage, event, in_use)
 
 

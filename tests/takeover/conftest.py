@@ -16,3 +16,11 @@ def cluster(scratch: Path) -> Iterator[Cluster]:
     with Cluster(Path(tempfile.mkdtemp(dir=scratch)), options=("--session-ttl", "120s")) as running:
         running.start_mounted()
         yield running
+
+
+@pytest.fixture(scope="session")
+def two_groups(scratch: Path) -> Iterator[Cluster]:
+    with Cluster(Path(tempfile.mkdtemp(dir=scratch)), options=("--session-ttl", "120s"), groups=2) as running:
+        running.start("--group", 1)
+        running.mount("mnt")
+        yield running

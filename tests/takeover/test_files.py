@@ -28,9 +28,9 @@ def test_records_of_every_size_come_back_in_order(tmp_path: Path) -> None:
     sizes = [1 << 20, 0, *(17 * 2**k + more for k in (3, 4, 8, 15) for more in (-26, -25, -24))]
     wanted = [(1 + at, b"head", os.urandom(size)) for at, size in enumerate(sizes)]
     with contextlib.closing(Slots(tmp_path / "j")) as file:
-        for kind, head, data in wanted:
-            file.drop(file.put(99, file.next_order(), b"", bytes(len(data))))
-            file.put(kind, file.next_order(), head, data)
+        for order, (kind, head, data) in enumerate(wanted):
+            file.drop(file.put(99, order, b"", bytes(len(data))))
+            file.put(kind, order, head, data)
     assert contents(tmp_path / "j") == wanted
 
 
@@ -73,7 +73,8 @@ def test_a_changed_record_is_damage(tmp_path: Path, at: int) -> None:
 def test_records_of_another_format_are_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
         later.setattr(slots, "FORMAT_VERSION", slots.FORMAT_VERSION + 1)
-        Slots(tmp_path / RECORDS_FILE).close()
+        with contextlib.closing(Slots(tmp_path / RECORDS_FILE)) as file:
+            file.raise_format()
     for _ in range(2):
         with pytest.raises(ClientError, match="the release that wrote it"):
             open_records(tmp_path, continues=True)
@@ -85,7 +86,7 @@ def test_only_optional_records_of_a_later_release_are_ignored(tmp_path: Path, ki
         later.put(kind, 1, b"new")
     records = open_records(tmp_path, continues=True)
     records.slots.close()
-    assert (records.changes.loss_slot is not None) == is_lost
+    assert (records.top.changes.loss_slot is not None) == is_lost
 
 
 def test_only_a_fuse_descriptor_is_fetched_and_no_link_is_followed(tmp_path: Path) -> None:

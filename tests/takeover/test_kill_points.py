@@ -194,9 +194,10 @@ def mortal(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Mortal]
 _RUNS: Final = itertools.count()  # the short test and the soak may share a mount
 
 
-def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool) -> None:
+def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool, below: str = "") -> None:
+    """`below`: the directory to work in."""
     for deaths, step in enumerate(steps):
-        name = f"{mount.name}-{case.__name__}-{step}-{next(_RUNS)}"
+        name = Path(below, f"{mount.name}-{case.__name__}-{step}-{next(_RUNS)}")
         mount.serves()
         (mount.path / name).mkdir()
         calls = case(mount.path / name, mount.cluster.mountpoint / name)
@@ -204,7 +205,7 @@ def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool
         mount.die_after(step, 1 + step % 7 if twice else 0)
         try:
             next(calls)
-            os.statvfs(mount.path)  # the steps after the last reply come before this one's
+            os.statvfs(mount.path / below)  # the steps after the last reply come before this one's
         finally:
             has_died = mount.spare()
         next(calls, None)

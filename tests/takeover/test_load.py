@@ -99,11 +99,11 @@ class Programs:
             self.longest_s = max(self.longest_s, time.monotonic() - began_s)
 
 
-def work_while_killed(mount: Held, kills: int, halfway: Callable[[], None] = lambda: None) -> None:
+def work_while_killed(mount: Held, kills: int, halfway: Callable[[], None] = lambda: None, below: str = "") -> None:
     cluster, name = mount.cluster, f"load-{mount.name}"
-    for folder in (mount.path / name, cluster.home / name):
+    for folder in (mount.path / below / name, cluster.home / name):
         folder.mkdir()
-    programs = Programs(mount.path / name, cluster.mountpoint / name, cluster.home / name)
+    programs = Programs(mount.path / below / name, cluster.mountpoint / below / name, cluster.home / name)
     work = (programs.random_calls, programs.fio, programs.git, programs.appends, programs.locks, programs.pauses)
     with ThreadPoolExecutor(len(work)) as threads:
         running = [threads.submit(one) for one in work]

@@ -11,6 +11,7 @@ number holds the relevant open flags (`_FLAGS`), the rest is a counter.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -177,28 +178,31 @@ class DirHandle:
 
 class Handles:
     def __init__(self) -> None:
-        self._next = 1
+        self._numbers = itertools.count(1)
         self.files: dict[int, Handle] = {}
         self.dirs: dict[int, DirHandle] = {}
         self._first = 0
 
     def begin_at(self, number: int, *, above: int) -> None:
         """Count on from `number`, and above a handle. Lower handles are those of other processes."""
-        self._next = max(number, (above >> _FLAG_BITS) + 1)
-        self._first = self._next << _FLAG_BITS
+        self._numbers = itertools.count(max(number, (above >> _FLAG_BITS) + 1))
+        self._first = next(self._numbers) << _FLAG_BITS
+
+    def count_with(self, other: Handles) -> None:
+        """Share the numbers of another volume, because drivers tell handles apart by number."""
+        self._numbers = other._numbers
+        self._first = next(self._numbers) << _FLAG_BITS
 
     def is_lost(self, fh: int) -> bool:
         """For a handle that is not in `files`: whether another process may have lost writes or locks that went through it."""
         return fh < self._first and fh & _ACCMODE != os.O_RDONLY
 
     def open_file(self, file: OpenFile, flags: int) -> int:
-        fh = self._next << _FLAG_BITS | _bits_of(flags)
-        self._next += 1
+        fh = next(self._numbers) << _FLAG_BITS | _bits_of(flags)
         self.files[fh] = Handle(file, flags)
         return fh
 
     def open_dir(self, ino: int) -> int:
-        fh = self._next << _FLAG_BITS
-        self._next += 1
+        fh = next(self._numbers) << _FLAG_BITS
         self.dirs[fh] = DirHandle(ino)
         return fh

@@ -6,6 +6,7 @@ It forgets nothing, because a program may keep an inode number for any time. Nei
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from keelfs.core.snapshots.namespace import INO_BITS
@@ -13,21 +14,28 @@ from keelfs.core.snapshots.namespace import INO_BITS
 T = TypeVar("T")
 
 _SHIFT: Final = 10
+BITMAP_BYTES: Final = (1 << _SHIFT) // 8
 _LOW: Final = (1 << _SHIFT) - 1
 #: An inode of a snapshot is in the same volume as the live one.
 _LIVE: Final = (1 << INO_BITS) - 1
 
 
 class Homes(Generic[T]):
-    """`default` is the home of all other inodes."""
+    """`default` is the home of all other inodes. `on_change` gets what `restore` takes."""
 
-    def __init__(self, default: T) -> None:
+    def __init__(self, default: T, on_change: Callable[[T, int, int], None]) -> None:
+        self._on_change = on_change
         self._default = default
         self._bitmaps: dict[int, dict[T, int]] = {}
 
     def add(self, ino: int, home: T) -> None:
-        bitmaps = self._bitmaps.setdefault((ino & _LIVE) >> _SHIFT, {})
-        bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
+        bitmaps = self._bitmaps.setdefault(number := (ino & _LIVE) >> _SHIFT, {})
+        if not (bitmap := bitmaps.get(home, 0)) & (bit := 1 << (ino & _LOW)):
+            bitmaps[home] = bitmap | bit
+            self._on_change(home, number, bitmap | bit)
+
+    def restore(self, home: T, number: int, bitmap: int) -> None:
+        self._bitmaps.setdefault(number, {})[home] = bitmap
 
     def of(self, ino: int) -> T:
         if bitmaps := self._bitmaps.get((ino & _LIVE) >> _SHIFT):

@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
+from keelfs.client.files.open_files import DirHandle
+from keelfs.client.junctions.log import TreeLog
 from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume, VolumeClient, VolumeKernel
 from keelfs.client.operations import PART_OF, Caller, DirItem, KernelCache, Opened, Operations
 from keelfs.core.inode.inode_flags import JUNCTION
@@ -59,15 +61,14 @@ class Junctions:
     locks: Locks
     listings: Listings
 
-    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]]) -> None:
+    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]], log: TreeLog) -> None:
         first = top.operations
-        self.volumes = AttachedVolumes(top, start)
+        self.volumes = AttachedVolumes(top, start, log)
         self.root, self.acl = first.root, first.acl
         self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s = first.entry_ttl_s, first.attr_ttl_s, first.negative_ttl_s
         self.check_lease, self.lease_left_s = first.check_lease, first.lease_left_s
         self._top = top
         self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
-        self._is_routing = False
         self.wrap(lambda operations: operations)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
@@ -76,6 +77,9 @@ class Junctions:
         self._first_lookup, self._first_readdir = first.names.lookup, first.listings.readdir
         calls = {name: getattr(getattr(first if name in PART_OF else self._top.files, _PARTS[name]), name) for name in _PARTS}
         self._use(calls | {"lookup": self._top_lookup, "readdir": self._top_readdir})
+        self._is_routing = False
+        if self.volumes.has_met_junctions:
+            self._start_routing()
 
     def _use(self, calls: dict[str, Any]) -> None:
         parts: Any = SimpleNamespace(**calls)
@@ -216,15 +220,27 @@ class Junctions:
             self._directories[opened.fh] = at
         return opened
 
-    def _directory(self, ino: int, fh: int) -> tuple[Volume, VolumeClient, int]:
-        return self._directories.get(fh) or (self.volumes.top, self._top, ino)
+    def _call_open(self, name: str, show: _Show, ino: int, fh: int, *arguments: Any, **options: Any) -> Any:
+        """For calls about an open directory."""
+        if (at := self._directories.get(fh)) is not None:
+            return self._call_at(at, name, show, fh, *arguments, **options)
+        if fh in self._top.files.cache.handles.dirs or not self._is_routing:
+            return self._call_at((self.volumes.top, self._top, ino), name, show, fh, *arguments, **options)
+        return self._call_later(self._inherited(ino, fh), name, show, [fh, *arguments], options)
+
+    async def _inherited(self, ino: int, fh: int) -> tuple[Volume, VolumeClient, int]:
+        """For a directory that an earlier process has opened."""
+        at = await self.volumes.reach(ino)
+        if at[1] is not self._top:
+            self._directories[fh] = at
+            at[1].files.cache.handles.dirs.setdefault(fh, DirHandle(at[2]))  # it keeps the volume open
+        return at
 
     def _readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        return self._call_at(self._directory(ino, fh), "readdir", self._show_items, fh, cookie, plus=plus)
+        return self._call_open("readdir", self._show_items, ino, fh, cookie, plus=plus)
 
     def _releasedir(self, ino: int, fh: int) -> None:
-        _, client, ino = self._directory(ino, fh)
-        self._directories.pop(fh, None)
+        _, client, ino = self._directories.pop(fh, (self.volumes.top, self._top, ino))
         client.operations.listings.releasedir(ino, fh)
 
     # results
@@ -243,18 +259,17 @@ class Junctions:
 
     def _show_entry(self, volume: Volume, attr: Any) -> Any:
         """For the attributes, if any, that a name leads to. They tell of new junctions, and of detached ones."""
-        junctions = self.volumes.junctions
         if attr is None:
             return None
-        junction = junctions.get(attr.ino)
+        junction = self.volumes.junctions.get(attr.ino)
         if junction is None or junction.attr.data_version < attr.data_version:  # a listing may have older attributes
             if not (attr.inode_flags & JUNCTION and is_live(attr.ino)):
-                junctions.pop(attr.ino, None)
+                if junction is not None:
+                    self.volumes.set_junction(attr.ino, None)
                 return self._show_attr(volume, attr)
-            junction = junctions[attr.ino] = Junction(self._show_attr(volume, attr), volume)
+            self.volumes.set_junction(attr.ino, junction := Junction(self._show_attr(volume, attr), volume))
         self._start_routing()
-        shown = junction.volume if junction.volume is not None and junction.volume.junction is junction else None
-        if shown is not None and shown.root_attr is not None:
+        if (shown := junction.shown) is not None and shown.root_attr is not None:
             return as_junction(shown.root_attr)
         return junction.attr if self.volumes.kernel is None else as_junction(junction.attr, permissions=0)
 
@@ -305,21 +320,22 @@ class Junctions:
                 client.operations.forget((ino,))
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        return self._top.operations.written_before(ino, fh, offset, count)
+        return result_of(self._call("written_before", _unchanged, ino, fh, offset, count))
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Any:
         return self._call("fsync", _unchanged, ino, fh, datasync)
 
     def fsyncdir(self, ino: int, fh: int) -> Any:
-        return self._call_at(self._directory(ino, fh), "fsyncdir", _unchanged, fh)
+        return self._call_open("fsyncdir", _unchanged, ino, fh)
 
     async def syncfs(self) -> None:
         """Of all volumes, even if one fails."""
         if not self._is_routing:
             await result_of(self._top.operations.syncfs())
             return
+        await self.volumes.settled()
         syncing = [result_of(client.operations.syncfs()) for client in self._clients()]
-        for outcome in await asyncio.gather(*syncing, self.volumes.closed(), return_exceptions=True):
+        for outcome in await asyncio.gather(*syncing, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 

@@ -10,11 +10,11 @@ Rules
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import errno
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import count
 from typing import Final
 
 from keelfs.base.errors import ClientError, FsError
@@ -24,6 +24,7 @@ from keelfs.base.tasks import cancel_all, result_of
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.junctions.homes import Homes
+from keelfs.client.junctions.log import TreeLog
 from keelfs.client.operations import Caller, KernelCache, Operations
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.core.inode.junctions import TARGET
@@ -39,9 +40,6 @@ _ERRNO: Final[dict[int, int]] = {
     ExitCode.DENIED: errno.EACCES,
     ExitCode.USAGE: errno.EOPNOTSUPP,
 }
-#: Each client numbers its handles from another multiple of this, because drivers tell handles apart by number.
-_HANDLES: Final = 1 << 32
-_FIRST_HANDLES: Final = 1 << 23
 
 _log = get_logger(__name__)
 
@@ -69,6 +67,11 @@ class Junction:
     above: Volume
     volume: Volume | None = None
     complaint: str = ""  # the last one that was logged
+
+    @property
+    def shown(self) -> Volume | None:
+        """Its volume, if the client shows that here."""
+        return self.volume if self.volume is not None and self.volume.junction is self else None
 
 
 @dataclass(slots=True, eq=False)
@@ -99,17 +102,30 @@ class Volume:
 class AttachedVolumes:
     """`start` opens the volume with a name, and raises ClientError or FsError."""
 
-    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]]) -> None:
+    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]], log: TreeLog) -> None:
         self.top = Volume(top.meta.url.volume, top)
-        self.homes = Homes(self.top)
+        self.homes = Homes(self.top, log.homes)
         self.junctions: dict[int, Junction] = {}
         self.open: dict[Volume, VolumeClient] = {}  # without the top
         self.kernel: KernelCache | None = None
         self.has_lost = False  # written data of an attached volume
         self._start = start
         self._by_name = {self.top.name: self.top}
-        self._openings = count(_FIRST_HANDLES)
+        self._tree_log = log
         self._watching: asyncio.Task[None] | None = None
+        log.restore(self)
+
+    @property
+    def has_met_junctions(self) -> bool:
+        return bool(self.junctions) or len(self._by_name) > 1
+
+    def set_junction(self, ino: int, junction: Junction | None) -> None:
+        """None: the directory is no junction any more."""
+        if junction is None:
+            del self.junctions[ino]
+        else:
+            self.junctions[ino] = junction
+        self._tree_log.junction(ino, junction)
 
     def named(self, name: str) -> Volume:
         return self._by_name.setdefault(name, Volume(name))
@@ -120,8 +136,8 @@ class AttachedVolumes:
         if junction is None:
             home = self.homes.of(ino)
             return None if home.client is None else (home, home.client, ino)
-        volume = junction.volume
-        if volume is None or volume.junction is not junction or volume.client is None or volume.client.has_ended:
+        volume = junction.shown
+        if volume is None or volume.client is None or volume.client.has_ended:
             return None
         return volume, volume.client, volume.root
 
@@ -132,10 +148,10 @@ class AttachedVolumes:
             try:
                 if junction is None:
                     await self.client_of(self.homes.of(ino))
-                elif junction.volume is None or junction.volume.junction is not junction:
+                elif (shown := junction.shown) is None:
                     await self._bind(junction)
                 else:
-                    await self.client_of(junction.volume)
+                    await self.client_of(shown)
             except FsError as error:
                 if junction is not None and junction.complaint != (why := str(error)):
                     junction.complaint = why
@@ -157,7 +173,7 @@ class AttachedVolumes:
         """Show the junction's volume there, or forget a junction that has been detached."""
         if not (name := await self.target_of(junction)):
             if self.junctions.get(junction.attr.ino) is junction:
-                del self.junctions[junction.attr.ino]
+                self.set_junction(junction.attr.ino, None)
             return
         volume = self.named(name)
         other = volume.junction
@@ -166,6 +182,8 @@ class AttachedVolumes:
             raise FsError(errno.ELOOP, f"this client shows volume {name!r} at another place already")
         if volume.junction is other:  # otherwise another call was faster
             volume.junction, volume.root_attr, junction.volume = junction, None, volume
+            for changed in filter(None, (other, junction)):
+                self._tree_log.junction(changed.attr.ino, self.junctions.get(changed.attr.ino))
 
     async def _is_shown(self, volume: Volume) -> bool:
         """Whether all junctions on the way to a volume still exist."""
@@ -184,7 +202,8 @@ class AttachedVolumes:
         volume.calls += 1
         try:
             while volume.client is None:
-                volume.opening = volume.opening or asyncio.create_task(self._open(volume))
+                # In a context of its own: the client's tasks do not work for the request that opens it.
+                volume.opening = volume.opening or asyncio.create_task(self._open(volume), context=contextvars.Context())
                 if (error := await asyncio.shield(volume.opening)) is not None:
                     raise FsError(error.errno, error.detail)
             return volume.client
@@ -200,11 +219,11 @@ class AttachedVolumes:
         except (ClientError, FsError) as error:
             asyncio.get_running_loop().call_later(RETRY_S, setattr, volume, "opening", None)
             return error if isinstance(error, FsError) else FsError(_errno_of(error), str(error))
-        client.files.cache.handles.begin_at(next(self._openings) * _HANDLES, above=0)
         volume.client = self.open[volume] = client
         volume.root, volume.opening, volume.used_s = client.files.root, None, time.monotonic()
         if self.kernel is not None:
             client.operations.attach_kernel(VolumeKernel(self, self.kernel, volume))
+        self._tree_log.opened(volume.name)
         self._close_idle()
         self._watching = self._watching or asyncio.create_task(self._watch())
         return None
@@ -254,12 +273,12 @@ class AttachedVolumes:
         await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
         for volume in list(self.open):
             self._close(volume)
-        await self.closed()
+        await self.settled()
 
-    async def closed(self) -> None:
-        """Wait for the volumes that are being closed."""
-        if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
-            await asyncio.wait(closing)
+    async def settled(self) -> None:
+        """Wait for the volumes that are being opened or closed. After a takeover, either may have unsaved changes."""
+        if tasks := [task for one in self._by_name.values() for task in (one.opening, one.closing) if task is not None]:
+            await asyncio.wait(tasks)
 
 
 def _errno_of(error: ClientError) -> int:

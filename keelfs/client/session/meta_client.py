@@ -161,15 +161,15 @@ class MetaClient:
         await client.connector.start()
         return client
 
-    async def connect_beside(self, volume: str, others: Iterable[Address] = ()) -> MetaClient:
+    async def connect_beside(
+        self, volume: str, others: Iterable[Address], connect: Callable[..., Awaitable[MetaClient]]
+    ) -> MetaClient:
         """Attach to another volume of the cluster, with the same options. `others`: nodes of other Raft groups, in case this
-        one is down. Raises ClientError."""
+        one is down. `connect`: takes the place of the method. Raises ClientError."""
         dialer = self.dialer
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
         node = dialer.placement.wish
-        return await MetaClient.connect(
-            url, self._name, access=dialer.access, options=self._options, router=self._make_router, node=node
-        )
+        return await connect(url, self._name, access=dialer.access, options=self._options, router=self._make_router, node=node)
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""

@@ -1,0 +1,130 @@
+"""Records the junctions that a mount has met, and the volume of each inode below them (invariant T7).
+
+A successor serves as soon as it has resumed the mounted volume. It resumes the attached ones in the background, and only their
+own calls wait for that. So a Raft group that is away does not stop the other volumes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.attr import Attr
+from keelfs.client.junctions.homes import BITMAP_BYTES
+from keelfs.client.junctions.log import TreeLog
+from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume
+from keelfs.fuseclient.takeover import kinds
+from keelfs.fuseclient.takeover.records import TakeoverRecords
+from keelfs.fuseclient.takeover.volume import RecordedVolume
+
+_RETRY_S: Final = 5.0
+_NUMBER_BYTES: Final = 8
+
+_log = get_logger(__name__)
+
+
+class RecordedTree(TreeLog):
+    """`top`: the mounted volume."""
+
+    def __init__(self, records: TakeoverRecords, top: RecordedVolume) -> None:
+        self.top = top
+        self._records = records
+        self._attached = {name: self._volume(name, continues=True) for name in records.attached}
+        self._volumes: AttachedVolumes | None = None  # a mount of a snapshot has none
+        self._was_open: set[str] = set()
+        self._resuming = BackgroundTasks()
+
+    def __iter__(self) -> Iterator[RecordedVolume]:
+        """The volumes that have a session."""
+        return iter((self.top, *self._attached.values()))
+
+    def volume_of(self, ino: int) -> RecordedVolume | None:
+        """None if the inode's volume has no session."""
+        volumes = self._volumes
+        if volumes is None or (home := volumes.homes.of(ino)) is volumes.top:
+            return self.top
+        return self._attached.get(home.name)
+
+    def _volume(self, name: str, *, continues: bool) -> RecordedVolume:
+        return RecordedVolume(self._records.attached[name], continues=continues, ended=partial(self._ended, name))
+
+    def _ended(self, name: str) -> None:
+        del self._attached[name]
+        self._records.remove(name)
+
+    # --- TreeLog
+
+    def restore(self, volumes: AttachedVolumes) -> None:
+        self._volumes, notes = volumes, self._records.notes
+        for value in notes.take(kinds.JUNCTION_NOTE).values():
+            above, shown, attr = value.split(b"/", 2)
+            junction = Junction(Attr(attr), volumes.named(above.decode()))
+            volumes.junctions[junction.attr.ino] = junction
+            if shown:
+                junction.volume = volumes.named(shown.decode())
+                junction.volume.junction = junction
+        for name, bitmap in notes.take(kinds.HOMES_NOTE).items():
+            home = volumes.named(name[_NUMBER_BYTES:].decode())
+            volumes.homes.restore(home, int.from_bytes(name[:_NUMBER_BYTES]), int.from_bytes(bitmap))
+
+    def of_volume(self, name: str) -> RecordedVolume:
+        if name not in self._attached:
+            records = self._records.add(name)
+            if self._records.were_lost and name not in self._was_open:  # the lost records may have had changes of this volume
+                records.changes.note_loss()
+            self._attached[name] = self._volume(name, continues=False)
+        return self._attached[name]
+
+    def opened(self, name: str) -> None:
+        self._was_open.add(name)
+        self._attached[name].serves()
+
+    def junction(self, ino: int, junction: Junction | None) -> None:
+        value = None
+        if junction is not None:
+            shown = junction.shown
+            value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
+        self._records.slots.raise_format()
+        self._records.notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
+
+    def homes(self, volume: Volume, number: int, bitmap: int) -> None:
+        name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.name.encode()
+        self._records.notes.set(name, bitmap.to_bytes(BITMAP_BYTES))
+
+    # --- the sessions of earlier workers
+
+    def resume(self) -> None:
+        """Call this before the first request."""
+        self.top.serves()
+        for name, volume in self._attached.items():
+            self._resuming.start(self._resume(name, volume))
+
+    async def _resume(self, name: str, volume: RecordedVolume) -> None:
+        complaint = ""
+        while not volume.is_resumed.is_set():
+            try:
+                await self._open(name)
+            except FsError as error:
+                if complaint != (complaint := str(error)):
+                    _log.error("an attached volume cannot be taken over, and its calls fail", volume=name, why=complaint)
+                await asyncio.sleep(_RETRY_S)
+
+    async def _open(self, name: str) -> None:
+        assert self._volumes is not None
+        await self._volumes.client_of(self._volumes.named(name))
+
+    async def finish(self) -> None:
+        """After the unmount: resume the volumes that have unsaved changes, so that these are stored."""
+        await self._resuming.close()
+        for name, volume in list(self._attached.items()):
+            if volume.has_unsaved and not volume.is_resumed.is_set():
+                with contextlib.suppress(FsError):
+                    await self._open(name)
+                assert self._volumes is not None
+                self._volumes.has_lost |= not volume.is_resumed.is_set()

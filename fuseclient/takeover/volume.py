@@ -1,0 +1,91 @@
+"""Joins the client of one volume to its takeover records: the mounted volume, or one that is attached to it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from keelfs.base.errors import FsError
+from keelfs.client.junctions.log import VolumeLog
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient.takeover.client import WorkerSession
+from keelfs.fuseclient.takeover.records import VolumeRecords
+from keelfs.fuseclient.takeover.recovery import recover
+
+if TYPE_CHECKING:
+    from keelfs.client.assembly import DataParts
+    from keelfs.client.filesystem import FileSystem
+
+
+class RecordedVolume(VolumeLog):
+    """`is_resumed` is set once the volume serves, or has ended. `ended` is called when its session is over."""
+
+    def __init__(
+        self, records: VolumeRecords, *, continues: bool, is_on_trial: bool = False, ended: Callable[[], None] = lambda: None
+    ) -> None:
+        self.records, self.continues, self.write_log = records, continues, records.writes.file
+        self.is_resumed = asyncio.Event()
+        self._is_on_trial = is_on_trial
+        self._ended = ended
+        self._session: WorkerSession | None = None
+        self._recovered: tuple[DataParts, FileSystem] | None = None
+
+    @property
+    def has_unsaved(self) -> bool:
+        return bool(self.records.changes.sent or self.records.changes.unsent or self.records.writes.files)
+
+    async def connect(self, url: VolumeUrl, name: str, **options: Any) -> MetaClient:
+        """Resumes the session of an earlier worker, if there is one."""
+        self._session = self._session or WorkerSession(self.records, url, name, **options, is_on_trial=self._is_on_trial)
+        await self._session.attach()
+        return self._session.meta
+
+    async def recover(self, parts: DataParts, files: FileSystem) -> None:
+        """Connect the file system to the records, and give it the state of earlier workers."""
+        records, session = self.records, self._session
+        assert session is not None
+        records.writes.encrypt_with(parts.keyring.data_keys.values())
+        records.writes.store = parts.data.store
+        files.locks.log = records
+        session.repeated.drop_caches = files.cache.forget_all
+        if self.continues:
+            await recover(records, session, files)
+        if records.changes.loss_slot is not None:
+            session.report_loss()
+        self._recovered = parts, files
+
+    def serves(self) -> None:
+        """Call this when the file system reaches the kernel, before its first request."""
+        assert self._recovered is not None
+        if self.continues:
+            cache = self._recovered[1].cache
+            cache.forget_all()
+            cache.reconnected()
+        self.is_resumed.set()
+
+    async def close(self) -> None:
+        """An inherited session outlasts a failed attempt to open the volume, because its end would drop the records."""
+        if self.continues and self._recovered is None and self.records.changes.session is not None:
+            return
+        if self._session is not None:
+            await self._session.meta.close()
+        self._ended()
+        self.is_resumed.set()
+
+    # --- leaving
+
+    async def store(self) -> None:
+        if self._recovered is None:
+            return
+        parts, files = self._recovered
+        await parts.data.store()
+        with contextlib.suppress(FsError):
+            if (drained := files.cache.meta.drained()) is not None:
+                await drained
+
+    def return_leases(self) -> None:
+        if self._session is not None:
+            self._session.return_leases()
