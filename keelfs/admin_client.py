@@ -748,7 +748,7 @@ class AdminClient:
 
 def joined_volumes(lists: Iterable[Iterable[admin_pb2.Volume]]) -> list[admin_pb2.Volume]:
     """The lists of several Raft groups as one, by name. A volume that moves meanwhile may be in two of them, or in none."""
-    return sorted({one.id: one for listed in lists for one in listed}.values(), key=lambda one: one.name)
+    return sorted({one.id: one for listed in lists for one in listed if not one.outdated}.values(), key=lambda one: one.name)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

@@ -202,6 +202,7 @@ class Volume(_message.Message):
     TRASH_INODES_FIELD_NUMBER: _builtins.int
     CAN_SNAPSHOT_FIELD_NUMBER: _builtins.int
     HAS_BACKUP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    OUTDATED_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
@@ -223,6 +224,8 @@ class Volume(_message.Message):
     can_snapshot: _builtins.bool
     """BackupSnapshots works: the format has snapshots, and the volume can be changed here"""
     has_backup_snapshots: _builtins.bool
+    outdated: _builtins.bool
+    """its group was restored, and its name leads to another group"""
     group: _builtins.int
     """its Raft group; 0 in a cluster with one"""
     moves: _builtins.int
@@ -252,13 +255,14 @@ class Volume(_message.Message):
         trash_inodes: _builtins.int = ...,
         can_snapshot: _builtins.bool = ...,
         has_backup_snapshots: _builtins.bool = ...,
+        outdated: _builtins.bool = ...,
         group: _builtins.int = ...,
         moves: _builtins.int = ...,
         owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2191,10 +2195,12 @@ class SetPlaceRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     group: _builtins.int
     moves: _builtins.int
     release: _builtins.bool
+    created_ns: _builtins.int
     def __init__(
         self,
         *,
@@ -2202,10 +2208,11 @@ class SetPlaceRequest(_message.Message):
         group: _builtins.int = ...,
         moves: _builtins.int = ...,
         release: _builtins.bool = ...,
+        created_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "moves", b"moves", "name", b"name", "release", b"release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ns", b"created_ns", "group", b"group", "moves", b"moves", "name", b"name", "release", b"release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

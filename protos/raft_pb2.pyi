@@ -341,10 +341,12 @@ class SetPlace(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     HOW_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     group: _builtins.int
     moves: _builtins.int
     how: _builtins.int
+    created_ns: _builtins.int
     def __init__(
         self,
         *,
@@ -352,10 +354,11 @@ class SetPlace(_message.Message):
         group: _builtins.int = ...,
         moves: _builtins.int = ...,
         how: _builtins.int = ...,
+        created_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "how", b"how", "moves", b"moves", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ns", b"created_ns", "group", b"group", "how", b"how", "moves", b"moves", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -58,6 +58,7 @@ class SetPlace:
     group: int
     moves: int
     how: int  # a catalog.How
+    created_ns: int = 0
 
 
 @value

@@ -145,7 +145,7 @@ TABLE: Final = (
     Kind(CHANGED, "key that changed after a snapshot", "number u64, the key", "volume u32"),
     Kind(SCHEDULE, "schedule of snapshots", "volume u32, directory u64", "version u8; hourly, daily, weekly, u16 each"),
     Kind(RAFT_GROUP, "Raft group", "number u8", "version u8, JSON"),
-    Kind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32"),
+    Kind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32, created i64"),
     Kind(MOVE, "move of a volume", "`v`, volume u32; `k`, volume u32, received key", "version u8, phase u8, JSON; version u8"),
     Kind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
 )

@@ -10,7 +10,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.cluster import catalog
-from keelfs.core.cluster.catalog import FIRST, How
+from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.metaserver.admin.base_service import answering
 from keelfs.metaserver.admin.call import Call
@@ -86,8 +86,12 @@ class GroupAdmin(ClusterAdmin):
 
     @answering
     async def SetPlace(self, request: admin_pb2.SetPlaceRequest, call: Call) -> admin_pb2.SetPlaceReply:
-        op = ops.SetPlace(request.name[:256], request.group, request.moves, How.RELEASE if request.release else How.CLAIM)
-        require_success(await self._leader_state().writes.call(op, by=call.identity))
+        name, writes = request.name[:256], self._leader_state().writes
+        op = Place(request.group, request.moves, request.created_ns).op(name, How.RELEASE if request.release else How.CLAIM)
+        result = await writes.call(op, by=call.identity)
+        if result.errno == errno.EEXIST and (here := catalog.local_place(self._txn, name)) is not None:
+            await writes.call(here.op(name, How.CLAIM))  # without a place, the caller would go on serving its older volume
+        require_success(result)
         return admin_pb2.SetPlaceReply()
 
     async def _place(self, name: str, wanted: int) -> None:

@@ -13,7 +13,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.cluster import catalog
-from keelfs.core.cluster.catalog import FIRST, How, Place
+from keelfs.core.cluster.catalog import FIRST, How
 from keelfs.core.entry import SetPlace
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.activity.usage import usage_of
@@ -94,8 +94,8 @@ class Catalog(abc.ABC):
         if here == listed or not catalog.exists(txn) or catalog.home(txn, name) != catalog.own_group(txn):
             return None
         if here is not None:
-            return None if listed is None and here == Place(FIRST) else SetPlace(name, *here, How.CLAIM)
-        return None if listed is None else SetPlace(name, *listed, How.RELEASE)
+            return None if listed is None and (here.group, here.moves) == (FIRST, 0) else here.op(name, How.CLAIM)
+        return None if listed is None else listed.op(name, How.RELEASE)
 
     async def _survey(self, now: asyncio.Event) -> None:
         """Measure the load and correct the places, after each SURVEY_S and when `now` is set."""

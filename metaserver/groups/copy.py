@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -67,13 +68,13 @@ class Copy(Catalog):
     async def _request(self, op: ops.SetPlace) -> None:
         if op.how == How.RELEASE:  # here first: from now on, this group creates no volume of that name
             require_success(await self._writes.call(op))
-        asked = admin_pb2.SetPlaceRequest(name=op.name, group=op.group, moves=op.moves, release=op.how == How.RELEASE)
+        asked = admin_pb2.SetPlaceRequest(name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.how == How.RELEASE)
         try:
             await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
         except CallFailed as error:
             # The first group may still have the place, so a survey must find it again. EEXIST says that it has not.
             if op.how == How.RELEASE and error.errno != errno.EEXIST:
-                await self._writes.call(ops.SetPlace(op.name, op.group, op.moves, How.CLAIM))
+                await self._writes.call(replace(op, how=How.CLAIM))
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
             raise
@@ -134,7 +135,7 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
     new: tuple[grants.Grant, ...] = ()
     with contextlib.suppress(CorruptState):
         if key[:1] == keys.PLACE:
-            yield ops.SetPlace(name, *(catalog.decode_place(value) if value else Place(0)), How.COPY)
+            yield (catalog.decode_place(value) if value else Place(0)).op(name, How.COPY)
         elif key[:1] == keys.RAFT_GROUP and value:
             yield ops.SetGroup(*catalog.decode_group(key, value))
         elif key[:1] == keys.GRANTS:

@@ -159,7 +159,7 @@ class Original(Catalog):
         if catalog.home(txn, name) == FIRST and catalog.local_place(txn, name) is None:
             await self.settle(name)  # a destroyed volume may have left its place
             if (chosen := await self._choose(wanted)) != FIRST:
-                await self._request(ops.SetPlace(name, chosen, 0, catalog.How.CLAIM))
+                await self._request(ops.SetPlace(name, chosen, 0, catalog.How.RESERVE))
         home = catalog.home(txn, name)
         if wanted not in (0, home):
             raise FsError(errno.EEXIST, f"the name {name!r} is in use in Raft group {home}; choose another name")

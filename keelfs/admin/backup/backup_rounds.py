@@ -69,7 +69,7 @@ def run(
         _require_admin(client)
     first_s, began_s = now_s, time.monotonic()
     for volume in volumes:
-        if volume.destroyed or volume.loading:
+        if volume.destroyed or volume.loading or volume.outdated:
             continue
         now_s = first_s + (time.monotonic() - began_s) // 60 * 60  # thousands of volumes take an hour
         fields = json.loads(volume.settings_json)

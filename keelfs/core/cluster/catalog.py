@@ -1,7 +1,7 @@
 """The catalog of a cluster with several Raft groups: the groups, and the places of volumes (docs/internals/groups.md).
 
     RAFT_GROUP   version u8 | JSON of a Group
-    PLACE        version u8 | group u8 | moves u32
+    PLACE        version u8 | group u8 | moves u32 | created i64
 
 The first group keeps the original, and every other group logs a copy. A volume without a place is in the first group.
 """
@@ -30,7 +30,7 @@ FIRST: Final = 1
 NODES_MAX: Final = 256
 _TEXT_MAX: Final = 64
 _VERSION: Final = b"\x01"
-_PLACE: Final = struct.Struct(">cBI")
+_PLACE: Final = struct.Struct(">cBIq")
 
 
 class Group(NamedTuple):
@@ -45,18 +45,29 @@ class Group(NamedTuple):
 
 
 class Place(NamedTuple):
-    """`moves`: how often the volume had moved when it came to this group."""
+    """`moves`: how often the volume had moved when it came to this group. `created_ns`: that of the volume. It tells the
+    volumes of one name apart, and orders them: the first group's clock gives it, also to the volumes of other groups."""
 
     group: int
     moves: int = 0
+    created_ns: int = 0
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Of two places for a name, the higher one is valid: that of the newer volume, or of its later move."""
+        return self.created_ns, self.moves
+
+    def op(self, name: str, how: How) -> SetPlace:
+        return SetPlace(name, self.group, self.moves, how, self.created_ns)
 
 
 class How(enum.IntEnum):
     """What SetPlace does."""
 
     COPY = 0  # store the place as the first group has it; group 0: there is none
-    CLAIM = 1  # store it, unless the name belongs to a volume that has moved as often
+    CLAIM = 1  # store it, unless the name has a place that it cannot replace
     RELEASE = 2  # delete this very place, unless its volume is here
+    RESERVE = 3  # give a free name a place, with the present time
 
 
 def own_group(txn: ReadTxn) -> int:
@@ -155,7 +166,12 @@ def local_place(txn: ReadTxn, name: str) -> Place | None:
     """The place that this group's volume of that name should have. None if there is no such volume here."""
     if txn.get(keys.volume_name(name)) is None or (move := moves.by_name(txn, name)).is_away:
         return None
-    return Place(own_group(txn), move.moves)
+    return Place(own_group(txn), move.moves, _created_ns(txn, name))
+
+
+def _created_ns(txn: ReadTxn, name: str) -> int:
+    number = codec.decode_count(txn.get(keys.volume_name(name)) or b"")
+    return codec.decode_volume(number, txn.get(keys.volume(number)) or b"").created_ns
 
 
 def home(txn: ReadTxn, name: str) -> int:
@@ -164,14 +180,15 @@ def home(txn: ReadTxn, name: str) -> int:
     may be used again."""
     here, listed = local_place(txn, name), place(txn, name)
     if here is None and (move := moves.by_name(txn, name)).phase in (moves.Phase.HANDED_OVER, moves.Phase.LEAVING):
-        here = Place(move.group, move.moves)
-    if here is not None and (listed is None or listed.moves <= here.moves):
+        here = Place(move.group, move.moves, _created_ns(txn, name))
+    if here is not None and (listed is None or listed.rank <= here.rank):
         return here.group
     return FIRST if listed is None else listed.group
 
 
 def is_outdated(txn: ReadTxn, volume: int) -> bool:
-    """Whether this group has a volume from before one of its moves, because it was restored. True if damage hides that."""
+    """Whether this group was restored with a volume that has moved on, or whose name belongs to a newer volume. True if
+    damage hides that."""
     value = txn.get(keys.volume(volume)) if exists(txn) else None
     try:
         return value is not None and home(txn, codec.decode_volume(volume, value).name) != own_group(txn)
@@ -181,14 +198,19 @@ def is_outdated(txn: ReadTxn, volume: int) -> bool:
 
 def may_create(txn: ReadTxn, name: str) -> bool:
     """Whether the name is free for a new volume of this group, as far as the catalog knows (invariant G2)."""
-    own = own_group(txn)
-    return place(txn, name) == (None if own == FIRST else Place(own))
+    own, listed = own_group(txn), place(txn, name)
+    return own == FIRST if listed is None else own != FIRST and (listed.group, listed.moves) == (own, 0)
 
 
-def set_place(txn: WriteTxn, _ctx: Context, op: SetPlace) -> Result:
+def _replaces(new: Place, old: Place) -> bool:
+    """A group that claims its own place for another volume has lost the listed one in a restore."""
+    return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
+
+
+def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
     """EEXIST if a claim or release is refused. EIO for damage, which would stop the group: the entry has no volume."""
     require_volume_name(op.name)
-    new, key = Place(op.group, op.moves), keys.place(op.name)
+    new, key = Place(op.group, op.moves, ctx.wall_ns if op.how == How.RESERVE else op.created_ns), keys.place(op.name)
     if op.group or op.how != How.COPY:
         _require_number(op.group)
     if op.how != How.COPY:
@@ -196,9 +218,11 @@ def set_place(txn: WriteTxn, _ctx: Context, op: SetPlace) -> Result:
             here, listed = local_place(txn, op.name), place(txn, op.name)
         except CorruptState as damage:
             raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
-        holder = listed or here
-        if op.how == How.CLAIM and holder is not None and holder != new and holder.moves >= new.moves:
-            raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
+        for holder in filter(None, (listed, here)):
+            if op.how == How.RESERVE and (holder.group, holder.moves) == (new.group, 0):
+                return Result()
+            if op.how == How.RESERVE or (op.how == How.CLAIM and not _replaces(new, holder)):
+                raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
         if op.how == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
             raise FsError(errno.EEXIST, "the name is in use again")
     if op.group and op.how != How.RELEASE:

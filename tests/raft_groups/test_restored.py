@@ -1,0 +1,79 @@
+"""A Raft group that comes back with an old state, while the others have gone on."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from keelfs.admin.backup import backup_rounds
+from keelfs.admin.volume import relocation
+from keelfs.base.errors import ClientError
+from keelfs.core import invariants, keys, reads
+from keelfs.core.cluster import catalog
+from tests.raft_groups.in_process import Groups, groups
+from tests.raft_groups.test_catalog import mkdir
+from tests.waiting import until
+
+
+async def save(cluster: Groups, group: int) -> None:
+    await cluster.stop(group)
+    shutil.copytree(cluster.data(group), cluster.data(group).with_name("old"))
+    await cluster.start(group)
+
+
+async def restore(cluster: Groups, group: int) -> None:
+    await cluster.stop(group)
+    shutil.rmtree(cluster.data(group))
+    cluster.data(group).with_name("old").rename(cluster.data(group))
+    await cluster.start(group)
+
+
+async def move(cluster: Groups, group: int, *, force: bool = False) -> None:
+    await cluster.admin(lambda client: relocation.move(client, "a", group, print, force=force))
+
+
+@pytest.mark.parametrize(
+    ("path", "new_home"),
+    [((1, 2), 1), *[pytest.param(*one, marks=pytest.mark.soak) for one in (((2,), 1), ((1,), 2), ((2, 1), 2))]],
+)
+async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_one(
+    tmp_path: Path, path: tuple[int, ...], new_home: int
+) -> None:
+    """Invariant G2. `path`: the groups that the older volume has been in."""
+    async with groups(tmp_path, 2) as cluster:
+        old, old_home = await cluster.create("a", path[0]), path[-1]
+        await move(cluster, old_home)
+        await save(cluster, old_home)
+        await cluster.admin(lambda client: client.destroy_volume("a", force=True))
+        new = await cluster.create("a", new_home)
+        await restore(cluster, old_home)
+        await until(lambda: catalog.is_outdated(cluster.sites[old_home].server.store, old.id))  # so it deletes no objects
+        for at in cluster.sites:
+            assert (await cluster.admin(lambda client: client.volume("a"), at=at)).id == new.id
+        assert [one.id for one in await cluster.admin(lambda client: client.volumes())] == [new.id]
+        assert await cluster.admin(lambda client: list(backup_rounds.run(client, time.time(), due_only=True)), at=old_home) == []
+        with pytest.raises(ClientError, match="another volume of that name"):
+            await move(cluster, old_home, force=True)
+
+
+async def test_a_forced_move_replaces_an_outdated_copy(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        volume = (await cluster.create("a", 2)).id
+        async with cluster.mounted("a") as meta:
+            await mkdir(meta, b"before")
+        await save(cluster, 2)
+        await move(cluster, 1)
+        async with cluster.mounted("a") as meta:
+            after = await mkdir(meta, b"after")
+        await restore(cluster, 2)
+        store = cluster.sites[2].server.store
+        await until(lambda: catalog.is_outdated(store, volume))
+        with pytest.raises(ClientError, match=r"outdated copy.*--force"):
+            await move(cluster, 2)
+        await move(cluster, 2, force=True)
+        assert (await cluster.admin(lambda client: client.inode_info("a", path=b"after"))).attr
+        assert (store.get(keys.inode(after)) is not None, list(reads.doomed(store))) == (True, [])
+        assert invariants.check(store) == []
