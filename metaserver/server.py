@@ -381,8 +381,7 @@ class Server:
         if self.config.group != catalog.FIRST and mirror.find(self.store) is not None:
             names += mirror_nodes.read(self.config.data_dir)
         elif self.config.group != catalog.FIRST:
-            with contextlib.suppress(CorruptState):
-                names += first.nodes if (first := catalog.group(self.store, catalog.FIRST)) is not None else ()
+            names += first.nodes if (first := catalog.group(self.store, catalog.FIRST)) is not None else ()
         if self.config.tls is None:
             return names
         from keelfs.tls.contexts import contexts_of

@@ -6,16 +6,18 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
 from keelfs import admin_client
+from keelfs.admin.node.groups import record
 from keelfs.admin_client import AdminClient
-from keelfs.core import keys
+from keelfs.core import invariants, keys
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import catalog, moves
-from keelfs.core.cluster.catalog import Place
+from keelfs.core.cluster.catalog import Group, Place
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.entry import KeyChange, Repair
 from keelfs.core.ops.repair import digest
@@ -44,8 +46,8 @@ async def test_damaged_keys_of_the_catalog_hold_back_no_revocation_and_no_other_
         await first.revoke("ann")
         store = (await cluster.start(2)).server.store
         await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN])
-        assert (await cluster.create("sound", 2)).group == 2  # which needs a confirmation
-        assert list(catalog.places(store)) == [("sound", Place(2))]
+        assert (made := await cluster.create("sound", 2)).group == 2  # which needs a confirmation
+        assert list(catalog.places(store)) == [("sound", Place(2, 0, made.created_ns))]
 
 
 async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it(tmp_path: Path) -> None:
@@ -87,3 +89,17 @@ def test_a_command_gets_past_a_node_that_refers_from_an_old_catalog(monkeypatch:
     monkeypatch.setattr(admin_client, "_AGAIN_S", 0)
     with closing(AdminClient("behind:1", insecure=True)) as client:
         assert client.volume("new").name == "new"
+
+
+@pytest.mark.parametrize("number", [2, pytest.param(1, marks=pytest.mark.soak)])
+async def test_a_damaged_record_of_a_group_holds_back_no_revocation_and_can_be_replaced(tmp_path: Path, number: int) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        first, copy = cluster.sites[1], cluster.sites[2].server.store
+        await first.grant("ann", Role.OPERATOR)
+        await damage(first, keys.raft_group(number))
+        await cluster.admin(lambda client: client.revoke_grant(admin_pb2.RevokeGrantRequest(name="ann", force=True)))
+        assert not grant_table.of_name(copy, "ann")
+        assert [one.number for one in catalog.sound_groups(first.server.store)] == [3 - number]  # its members stay
+        assert f"keelfs cluster group set {number}" in str(invariants.check(first.server.store))
+        await cluster.admin(lambda client: client.set_group(number, draining=record(client, number).draining))
+        assert catalog.sound_groups(first.server.store) == [Group(1), Group(2, founder=ANY if number == 1 else "")]

@@ -121,7 +121,7 @@ class GroupServers:
         from keelfs.admin.node.group_keeper import Layout
 
         resources = self._server.resources
-        groups = {one.number: one for one in catalog.groups(resources.store)}
+        groups = {one.number: one for one in catalog.sound_groups(resources.store)}
         is_mirror = mirror.find(resources.store) is not None
         return Layout(groups, resources.members(), resources.replicator.identity.node_id, is_mirror)
 

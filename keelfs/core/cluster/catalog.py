@@ -96,17 +96,31 @@ def decode_group(key: bytes, value: bytes) -> Group:
             raise ValueError("it has an unknown format")
         return Group(key[1], tuple(map(str, found["nodes"])), str(found["founder"]), bool(found["draining"]))
     except (ValueError, TypeError, KeyError) as error:
-        raise CorruptState(f"the record of a Raft group cannot be read: {error}") from error
+        replace = f"keelfs cluster group set {int.from_bytes(key[1:2])} --nodes NAMES"
+        raise CorruptState(f"the record of a Raft group cannot be read: {error}; replace it with `{replace}`") from error
 
 
 def groups(txn: ReadTxn) -> list[Group]:
     """In the order of their numbers. Empty in a cluster with one group."""
-    return [decode_group(key, value) for key, value in txn.scan(keys.RAFT_GROUP)]
+    return list(filter(None, [group(txn, key[1]) for key, _ in txn.scan(keys.RAFT_GROUP) if len(key) == 2]))
+
+
+def sound_groups(txn: ReadTxn) -> list[Group]:
+    """Those whose nodes are known."""
+    found = []
+    for key, value in txn.scan(keys.RAFT_GROUP):
+        with suppress(CorruptState):
+            found.append(decode_group(key, value))
+    return found
 
 
 def group(txn: ReadTxn, number: int) -> Group | None:
+    """A group with a damaged record still confirms revocations. It may be on any node, and none may found it."""
     value = txn.get(key := keys.raft_group(number)) if FIRST <= number <= GROUPS_MAX else None
-    return None if value is None else decode_group(key, value)
+    try:
+        return None if value is None else decode_group(key, value)
+    except CorruptState:
+        return Group(number)
 
 
 def set_group(txn: WriteTxn, _ctx: Context, op: SetGroup) -> Result:
