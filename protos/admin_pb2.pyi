@@ -2247,7 +2247,7 @@ class MoveVolumeRequest(_message.Message):
     group: _builtins.int
     abort: _builtins.bool
     force: _builtins.bool
-    """with `abort`: a volume that has arrived stops waiting for its source"""
+    """with `abort`: a volume that has arrived stops waiting for its source. With `group`: replace an outdated copy"""
     def __init__(
         self,
         *,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from dataclasses import replace
 from typing import Final
 
 from keelfs.core import entry as ops
+from keelfs.core import quarantine
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.model import Volume
@@ -16,6 +18,7 @@ from keelfs.metaserver.admin.base_service import answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.group_admin import GroupAdmin
 from keelfs.metaserver.errors import AdminError, require_success
+from keelfs.metaserver.groups.departure import Unanswered
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.settings import check_volume_name
@@ -24,7 +27,7 @@ from keelfs.protos import admin_pb2
 #: Copies from one group at a time. Each scans all keys of the group.
 COPIES_MAX: Final = 4
 _COPYING: Final = (Phase.COPYING, Phase.PAUSED)
-_STEPS: Final = ("receive_volume", "raise_numbers")
+_STEPS: Final = ("receive_volume", "raise_numbers", "leave_volume")
 
 
 class MoveAdmin(GroupAdmin):
@@ -38,7 +41,7 @@ class MoveAdmin(GroupAdmin):
         if request.abort:
             await self._abort(leader_state, volume, call.identity, force=request.force)
         elif request.group:
-            await self._begin(leader_state, volume, request.group, call.identity)
+            await self._begin(leader_state, volume, request.group, call.identity, force=request.force)
         move, departure = moves.find(self._txn, volume.id), leader_state.moving.departures.get(volume.id)
         reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.word, aborted=move.why)
         reply.other_group = move.group if move.is_under_way else 0
@@ -46,8 +49,9 @@ class MoveAdmin(GroupAdmin):
             reply.keys_sent, reply.trouble = departure.sent, departure.trouble
         return reply
 
-    async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str) -> None:
-        """Do nothing if the volume is in that group, or on its way."""
+    async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str, *, force: bool) -> None:
+        """Do nothing if the volume is in that group, or on its way. `force`: the target first removes its outdated copy. It
+        never does that by itself, because clients may have written to the copy while this group was down."""
         move, target = moves.find(self._txn, volume.id), catalog.group(self._txn, group)
         if group == (move.group if move.phase in _COPYING else self._resources.config.group):
             return
@@ -62,6 +66,10 @@ class MoveAdmin(GroupAdmin):
         }
         if why := next((text for text, applies in refusals.items() if applies), ""):
             raise AdminError(errno.EINVAL if target is None else errno.EBUSY, "refused", f"cannot move {volume.name!r}: {why}")
+        if force and move.moves and quarantine.find(self._txn, volume.id) is None:
+            outdated = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, volume.created_ns)
+            with contextlib.suppress(Unanswered):  # the move reports that, or a copy that is left
+                await leader_state.moving.send(group, outdated)
         result = await leader_state.writes.call(ops.LeaveVolume(volume.id, Leave.BEGIN, group), by=by)
         if result.errno != errno.ESTALE or moves.find(self._txn, volume.id).group != group:  # another command was first
             require_success(result)
@@ -82,7 +90,8 @@ class MoveAdmin(GroupAdmin):
         leader_state = self._leader_state()
         kind = request.step.WhichOneof("op") or ""
         op = log_format.SERVICE_OPS[kind].read(getattr(request.step, kind)) if kind in _STEPS else None
-        if not isinstance(op, ops.ReceiveVolume | ops.RaiseNumbers) or request.group != self._resources.config.group:
+        is_of_source = isinstance(op, ops.LeaveVolume) and op.step != Leave.OUTDATED
+        if op is None or is_of_source or request.group != self._resources.config.group:
             raise AdminError(errno.EINVAL, "invalid", f"this is no step of a move to Raft group {self._resources.config.group}")
         if not catalog.exists(self._txn):
             result = ops.Result(errno.EAGAIN, "it has not copied the catalog yet")

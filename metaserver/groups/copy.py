@@ -68,7 +68,9 @@ class Copy(Catalog):
     async def _request(self, op: ops.SetPlace) -> None:
         if op.how == How.RELEASE:  # here first: from now on, this group creates no volume of that name
             require_success(await self._writes.call(op))
-        asked = admin_pb2.SetPlaceRequest(name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.how == How.RELEASE)
+        asked = admin_pb2.SetPlaceRequest(
+            name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.how == How.RELEASE
+        )
         try:
             await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
         except CallFailed as error:

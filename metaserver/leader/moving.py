@@ -40,7 +40,7 @@ class Moving:
             store,
             lambda: store.index_applied,
             serving.writes.call,
-            self._send,
+            self.send,
             resources.time.steady_ns,
             serving.mirroring.followed_by.needed_ns,
             resources.cluster_id,
@@ -79,7 +79,8 @@ class Moving:
         await self.departures[volume].run()
         del self.departures[volume]
 
-    async def _send(self, group: int, step: ReceiveVolume | RaiseNumbers) -> Answer:
+    async def send(self, group: int, step: ReceiveVolume | RaiseNumbers | LeaveVolume) -> Answer:
+        """Raises Unanswered."""
         request = admin_pb2.MoveStepRequest(group=group)
         log_format.encode_service_op(request.step, step)
         try:

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from keelfs.core import codec, keys, numbers, volumes
+from keelfs.core import codec, keys, numbers, reads, volumes
 from keelfs.core import entry as e
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import How, Place
@@ -75,7 +75,14 @@ def test_a_name_belongs_to_one_volume_and_only_a_later_move_takes_its_place() ->
     world = World()
     world.serve(e.JoinCatalog(1, ()))
     steps = [
-        (e.SetPlace("vol", 2, 0, How.CLAIM), errno.EEXIST),  # the first group has it
+        (e.SetPlace("vol", 2, 0, How.RESERVE), errno.EEXIST),  # the first group has it
+        (e.SetPlace("vol", 2, 0, How.CLAIM), errno.EEXIST),
+        (e.SetPlace("vol", 2, 1, How.CLAIM), errno.EEXIST),  # an older volume that has moved
+        (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
+        (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
+        (e.SetPlace("kept", 3, 0, How.RESERVE), errno.EEXIST),
+        (e.SetPlace("kept", 3, 1, How.CLAIM), errno.EEXIST),
+        (e.SetPlace("kept", 2, 1, How.CLAIM), 0),  # the newer volume was lost in this group's restore
         (e.SetPlace("new", 2, 0, How.CLAIM), 0),
         (e.SetPlace("new", 2, 0, How.CLAIM), 0),
         (e.SetPlace("new", 3, 0, How.CLAIM), errno.EEXIST),
@@ -95,5 +102,6 @@ def test_a_name_belongs_to_one_volume_and_only_a_later_move_takes_its_place() ->
 def test_a_group_does_not_serve_a_volume_that_has_moved_on_without_it() -> None:
     world = World()
     assert catalog.home(world.txn, "vol") == catalog.home(world.txn, "unknown") == 1
-    world.serve(e.SetPlace("vol", 2, 1, How.CLAIM))
-    assert (catalog.home(world.txn, "vol"), catalog.place(world.txn, "vol")) == (2, Place(2, 1))
+    moved = Place(2, 1, reads.volume(world.txn, world.volume).created_ns)
+    world.serve(moved.op("vol", How.CLAIM))
+    assert (catalog.home(world.txn, "vol"), catalog.place(world.txn, "vol")) == (2, moved)

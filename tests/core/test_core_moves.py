@@ -121,9 +121,27 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     await departure.Departure(cluster.source(source), cluster.volume).run()
     assert "later move" in cluster.move_in(source).why
     assert target.keys_of(cluster.volume) == kept
-    source.serve(e.SetPlace("vol", 2, 1, catalog.How.CLAIM))
+    created_ns = reads.volume(source.txn, cluster.volume).created_ns
+    source.serve(e.SetPlace("vol", 2, 1, catalog.How.CLAIM, created_ns))
     assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
+
+
+def test_a_copy_is_removed_only_if_the_owner_and_the_catalog_name_a_later_move_of_it() -> None:
+    cluster = Cluster(3, steps=0)
+    group = cluster.groups[1]
+    created_ns = reads.volume(group.txn, cluster.volume).created_ns
+    for listed, told_ns, expected in (
+        (catalog.Place(0), created_ns, errno.ESTALE),
+        (catalog.Place(2, 0, created_ns), created_ns, errno.ESTALE),
+        (catalog.Place(3, 1, created_ns), created_ns, errno.ESTALE),
+        (catalog.Place(2, 1, created_ns + 1), created_ns + 1, errno.ESTALE),  # a restore can repeat a volume's number
+        (catalog.Place(2, 1, created_ns), created_ns + 1, errno.ESTALE),
+        (catalog.Place(2, 1, created_ns), created_ns, 0),
+    ):
+        group.serve(listed.op("vol", catalog.How.COPY))
+        assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, told_ns)).errno == expected, listed
+    assert not moves.may_delete(group.txn, cluster.volume)
 
 
 async def test_a_target_that_stays_silent_during_the_pause_ends_the_move(monkeypatch: pytest.MonkeyPatch) -> None:

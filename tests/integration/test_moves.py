@@ -317,7 +317,7 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
             assert client.of_group(2).volume(VOLUME).group == 1
         cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
         assert (cluster.mount("mnt") / "new").read_bytes() == data
-        assert "has the volume already" in cluster.keelfs(*_move(cluster, 2), check=False).stderr
+        assert "has an outdated copy" in cluster.keelfs(*_move(cluster, 2), check=False).stderr
 
 
 def _made(directory: Path) -> Path:

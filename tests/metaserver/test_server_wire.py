@@ -148,7 +148,7 @@ SERVICE_OPS = st.one_of(
     st.just(ops.ReceiveVolume(1, 2, "vol", 2, 3, 1 << 60, 4, (b"I1",), (b"",), (b"I2",), "one", "other")),
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),
     st.just(ops.SetGroup(2, ("n1", "n2"), "founder", True)),
-    st.just(ops.SetPlace("vol", 2, 3, 1)),
+    st.just(ops.SetPlace("vol", 2, 3, 1, 4)),
     st.just(ops.SetJunction(Ino(5), b"j", "other")),
     st.just(ops.JoinCatalog(2, (5, 1 << 50))),
     st.builds(ops.AddGrant, st.text(max_size=20)),

@@ -97,12 +97,12 @@ async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_none(t
 
 async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with groups(tmp_path, 2) as cluster:
-        await cluster.create("kept", 2)
+        kept = Place(2, 0, (await cluster.create("kept", 2)).created_ns)
         await cluster.stop(2)
         monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)  # only now, or it could release "kept" before its creation
         await cluster.start(2)
         await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
-        await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", Place(2))])
+        await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept)])
 
 
 async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,12 +212,12 @@ async def test_a_first_group_from_an_old_copy_learns_the_places_again(tmp_path: 
         await cluster.stop(1)
         shutil.copytree(cluster.data(1), tmp_path / "old")
         await cluster.start(1)
-        await cluster.create("a", 2)
+        made = await cluster.create("a", 2)
         await cluster.stop(1)
         shutil.rmtree(cluster.data(1))
         (tmp_path / "old").rename(cluster.data(1))
         store = (await cluster.start(1)).server.store
-        await until(lambda: catalog.place(store, "a") == Place(2))
+        await until(lambda: catalog.place(store, "a") == Place(2, 0, made.created_ns))
 
 
 async def test_the_directory_of_one_group_does_not_start_as_another(tmp_path: Path) -> None:

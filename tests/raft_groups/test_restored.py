@@ -54,26 +54,29 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
         for at in cluster.sites:
             assert (await cluster.admin(lambda client: client.volume("a"), at=at)).id == new.id
         assert [one.id for one in await cluster.admin(lambda client: client.volumes())] == [new.id]
-        assert await cluster.admin(lambda client: list(backup_rounds.run(client, time.time(), due_only=True)), at=old_home) == []
+        assert (
+            await cluster.admin(lambda client: list(backup_rounds.run(client, time.time(), due_only=True)), at=old_home) == []
+        )
         with pytest.raises(ClientError, match="another volume of that name"):
             await move(cluster, old_home, force=True)
 
 
-async def test_a_forced_move_replaces_an_outdated_copy(tmp_path: Path) -> None:
+@pytest.mark.parametrize("home", [2, pytest.param(1, marks=pytest.mark.soak)])
+async def test_a_forced_move_replaces_an_outdated_copy(tmp_path: Path, home: int) -> None:
     async with groups(tmp_path, 2) as cluster:
-        volume = (await cluster.create("a", 2)).id
+        volume = (await cluster.create("a", home)).id
         async with cluster.mounted("a") as meta:
             await mkdir(meta, b"before")
-        await save(cluster, 2)
-        await move(cluster, 1)
+        await save(cluster, home)
+        await move(cluster, 3 - home)
         async with cluster.mounted("a") as meta:
             after = await mkdir(meta, b"after")
-        await restore(cluster, 2)
-        store = cluster.sites[2].server.store
+        await restore(cluster, home)
+        store = cluster.sites[home].server.store
         await until(lambda: catalog.is_outdated(store, volume))
         with pytest.raises(ClientError, match=r"outdated copy.*--force"):
-            await move(cluster, 2)
-        await move(cluster, 2, force=True)
+            await move(cluster, home)
+        await move(cluster, home, force=True)
         assert (await cluster.admin(lambda client: client.inode_info("a", path=b"after"))).attr
         assert (store.get(keys.inode(after)) is not None, list(reads.doomed(store))) == (True, [])
         assert invariants.check(store) == []

@@ -240,6 +240,6 @@ def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
                 relocation.move(client, volume.name, target, tell)
         except ClientError as error:
             failures.append(f"volume {volume.name}: {error}")
-    if left := len(source.own_volumes()):
+    if left := sum(not one.outdated for one in source.own_volumes()):
         why = f"Raft group {group} gets no new volumes, but still has {left}; repeat the command"
         raise ClientError("\n".join([why, *failures]), exit_code=ExitCode.PARTIAL)

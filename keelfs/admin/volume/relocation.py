@@ -24,12 +24,12 @@ def destination(status: admin_pb2.MoveStatus) -> int:
 
 def move(client: AdminClient, name: str, group: int, say: Callable[[str], None], *, force: bool = False) -> None:
     """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
-    ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors."""
+    ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors, or with an outdated copy."""
     if (status := client.move_volume(name)).phase == _ARRIVED:
         status = _wait(client, name, status, say)
     if not force and group not in (status.group, destination(status)):
         _require_mirrors(client, name, group)
-    status = _wait(client, name, client.move_volume(name, group), say)
+    status = _wait(client, name, client.move_volume(name, group, force=force), say)
     if status.group != group:
         why = status.aborted or "another command has moved it"
         raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")

@@ -295,7 +295,11 @@ def move_volume(
     group: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="The Raft group to move it to.", show_default=False)] = 0,
     abort: Annotated[bool, typer.Option("--abort", help="Abort the move that is under way.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Even if a mirror loses the volume. With --abort: stop waiting for a lost source.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Even if a mirror or the group loses its copy. With --abort: stop waiting for a lost source.",
+        ),
     ] = False,
     admin_at: AdminOption = "",
 ) -> None:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from keelfs.core import codec, keys, quarantine, volumes
-from keelfs.core.cluster import move_keys, moves, succession
+from keelfs.core.cluster import catalog, move_keys, moves, succession
 from keelfs.core.cluster.moves import Move, Phase
 from keelfs.core.context import Context, load_volume
 from keelfs.core.entry import LeaveVolume, Result
@@ -33,6 +33,7 @@ class Leave(enum.IntEnum):
     FINISH = 6
     ABORT = 7
     DISCARDED = 8
+    OUTDATED = 9  # from the owner, `group`: remove the copy that a restore has brought back. `attempt`: its created_ns
 
 
 def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
@@ -90,6 +91,17 @@ def _commit(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
     return replace(move, phase=Phase.HANDED_OVER, moves=move.moves + 1, batches=op.batches)
 
 
+def _outdated(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    """Log the commit that the restore has lost, if the catalog agrees with the owner."""
+    volume = load_volume(txn, op.volume)
+    listed = catalog.place(txn, volume.name)
+    is_same = listed is not None and listed.group == op.group and listed.created_ns == volume.created_ns == op.attempt
+    if not is_same or not catalog.is_outdated(txn, op.volume):
+        raise FsError(errno.ESTALE, "it has no outdated copy of the volume")
+    committed = _commit(txn, ctx, replace(op, attempt=move.attempt), move)
+    return replace(committed, phase=Phase.LEAVING, group=op.group)
+
+
 def _remove(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
     for key in op.keys:
         value = txn.get(key) if key[:1] in move_keys.MOVING and key[:1] != keys.VOLUME else None
@@ -123,4 +135,5 @@ _STEPS: Final[dict[int, tuple[tuple[Phase, ...], Callable[[WriteTxn, Context, Le
     Leave.FINISH: ((Phase.LEAVING,), _finish),
     Leave.ABORT: ((Phase.COPYING, Phase.PAUSED), _abort),
     Leave.DISCARDED: (tuple(Phase), _discarded),
+    Leave.OUTDATED: ((Phase.HERE,), _outdated),
 }
