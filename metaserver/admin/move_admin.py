@@ -15,6 +15,7 @@ from keelfs.core.ops.receive_volume import Receive
 from keelfs.metaserver.admin.base_service import answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.group_admin import GroupAdmin
+from keelfs.metaserver.background import space
 from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format
@@ -23,6 +24,9 @@ from keelfs.protos import admin_pb2
 
 #: Copies from one group at a time. Each scans all keys of the group.
 COPIES_MAX: Final = 4
+#: A target takes keys only while its disk has so many times the reserve. Its state file never shrinks, so its other volumes
+#: would still be refused after an abort. Keys that are not written yet, and the removal of the copy, need space too.
+_RESERVES: Final = 4
 _COPYING: Final = (Phase.COPYING, Phase.PAUSED)
 _STEPS: Final = ("receive_volume", "raise_numbers")
 
@@ -93,9 +97,14 @@ class MoveAdmin(GroupAdmin):
         steady_ns = self._resources.time.steady_ns()
         return admin_pb2.MoveStepReply(errno=result.errno, detail=result.detail, has_more=result.count > 0, steady_ns=steady_ns)
 
+    def _disk_short(self) -> str:
+        config = self._resources.config
+        free, kept = space.free_bytes(config.data_dir), _RESERVES * config.reserve_bytes
+        return f"its disk has {free >> 20} MiB free, and a move must leave {kept >> 20} MiB" if free < kept else ""
+
     async def _receive(self, leader_state: LeaderState, op: ops.ReceiveVolume, by: str) -> ops.Result:
-        if op.step in (Receive.BEGIN, Receive.KEYS) and (short := leader_state.writes.space_short) is not None:
-            return ops.Result(errno.ENOSPC, short)
+        if op.step in (Receive.BEGIN, Receive.KEYS) and (short := leader_state.writes.space_short or self._disk_short()):
+            return ops.Result(errno.ENOSPC, f"{short}; free space there, or choose another group")
         if op.step != Receive.ACTIVATE and self._resources.pressure.overloaded:
             await self._resources.pressure.below_limit()
         # After this step the source forgets the volume's name, and only the catalog leads to it.
