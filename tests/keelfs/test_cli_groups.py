@@ -53,6 +53,22 @@ def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> N
 
 
 @pytest.mark.soak
+def test_a_server_is_ready_when_its_groups_serve_or_have_failed_to_start(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start()
+        cluster.stop()
+        keelfs("cluster", "init", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address, "--groups", 3)
+        port = parse_address(cluster.address).port
+        cluster.server.start()
+        for group in (2, 3):  # one that it had, and one that it creates
+            socket.create_connection(("127.0.0.1", port + 3 * (group - 1))).close()
+        cluster.stop()
+        with socket.create_server(("127.0.0.1", port + 6)):
+            cluster.server.start()
+            assert "needs the ports of the first group plus 6" in cluster.log("n1")
+
+
+@pytest.mark.soak
 def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> None:
     url = keelfs("up", "-d", "--groups", 3, home).stdout.strip()
     try:

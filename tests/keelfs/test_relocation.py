@@ -30,6 +30,19 @@ def test_a_repeated_drain_lets_a_leaving_volume_keep_its_target(
     move.assert_called_once_with(client, "v", target, print)
 
 
+@pytest.mark.parametrize(("was_marked", "state"), [(False, "gets new volumes again"), (True, "still gets no new volumes")])
+@pytest.mark.parametrize("failing", ["own_volumes", "move_volume"])
+def test_a_failed_drain_leaves_the_mark_as_it_was(failing: str, was_marked: bool, state: str) -> None:
+    client = Mock()
+    client.of_group.return_value = client
+    client.groups.return_value = [RaftGroup(number=1, answers=True), RaftGroup(number=2, draining=was_marked)]
+    client.own_volumes.return_value = [Volume(name="v")]
+    getattr(client, failing).side_effect = ClientError("the cause")
+    with pytest.raises(ClientError, match=f"(?s){state}.*the cause"):
+        groups.drain(client, 2, print)
+    assert client.set_group.call_args.kwargs.get("draining", False) == was_marked
+
+
 def test_a_move_back_to_the_group_that_a_volume_has_just_left_checks_the_mirrors() -> None:
     client = Mock()
     client.move_volume.side_effect = [status(Phase.ARRIVED, 2, 1), status(Phase.HERE, 2), status(Phase.HERE, 1)]

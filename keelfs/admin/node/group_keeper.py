@@ -94,11 +94,12 @@ def client_of(made: NodeSettings, addresses: str | Sequence[str]) -> AdminClient
 
 class GroupKeeper(threading.Thread):
     """Runs until `ending` is set, and leaves the server running. `process` is None for the first group, of which it keeps only
-    the leadership."""
+    the leadership. `is_starting`: the first attempt to start the server has not ended."""
 
     def __init__(self, first: FirstGroup, group: int, process: GroupProcess | None, ending: threading.Event) -> None:
         super().__init__(name=f"group {group}", daemon=True)
         self.process: Final = process
+        self.is_starting = process is not None
         self._first = first
         self._group = group
         self._ending = ending
@@ -119,6 +120,7 @@ class GroupKeeper(threading.Thread):
                     trouble = str(error)
                 except Exception:
                     _log.exception("a bug has interrupted the care of a Raft group", group=self._group)
+                self.is_starting = False
                 if is_settled:
                     told, settled_s = "", time.monotonic()
                 is_young = time.monotonic() - settled_s < _HURRY_FOR_S
@@ -139,6 +141,7 @@ class GroupKeeper(threading.Thread):
                     mirror_nodes.write(self._directory, list(layout.roles))
             if not self.process.keep_running():
                 return False
+            self.is_starting = False
         if not self._made.peer:
             return True
         seen = self._own.members()
@@ -195,6 +198,7 @@ class GroupKeeper(threading.Thread):
 
     def _copy_source(self) -> None:
         """In a process of its own, because it may take hours."""
+        self.is_starting = False
         words = ["mirror", "create", "--data", str(self._first.data), "--group", str(self._group)]
         _log.info("copying a Raft group of the source", group=self._group)
         with subprocess.Popen(

@@ -23,7 +23,7 @@ from keelfs.metaserver.store.errors import StoreError
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from keelfs.admin.node.group_keeper import GroupKeeper, Layout
     from keelfs.metaserver.config import ServerConfig
@@ -36,17 +36,19 @@ _CONFIRM_S: Final = 5.0
 
 
 class GroupServers:
-    """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`."""
+    """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`. `ready` is called once, when
+    each group that the node knows at its start serves, or has failed to start."""
 
     layout: Layout
     _server: Server
     _loop: asyncio.AbstractEventLoop
 
-    def __init__(self, config: ServerConfig, arguments: Sequence[str], metrics: str) -> None:
+    def __init__(self, config: ServerConfig, arguments: Sequence[str], metrics: str, ready: Callable[[], None]) -> None:
         self.data = config.data_dir.absolute()
         self.settings = _settings(config)
         self._arguments = arguments
         self._metrics = metrics
+        self._ready: Callable[[], None] | None = ready
         self._keepers: dict[int, GroupKeeper] = {}
         self._ending = threading.Event()
         self._stops = False
@@ -88,12 +90,17 @@ class GroupServers:
                     self.layout = self._layout()
                     for group in sorted(known - self._keepers.keys()):
                         self._keepers[group] = self._keep(group)
+                is_creating = bool(wanted) and len(self._server.resources.members()) <= 1  # so it will lead
                 if wanted and self._server.leader_state is not None:
                     await asyncio.to_thread(self._create, wanted)
                     wanted = 0
             except (ClientError, CorruptState, StoreError, OSError) as error:
+                is_creating = False
                 if told != (told := str(error)):
                     _log.error("the other Raft groups cannot be started", reason=told)
+            if self._ready is not None and not is_creating and not any(one.is_starting for one in self._keepers.values()):
+                self._ready()
+                self._ready = None
             await asyncio.sleep(_LOOK_S)
 
     def _keep(self, group: int) -> GroupKeeper:

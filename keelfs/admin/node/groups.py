@@ -220,14 +220,28 @@ def half_moves(client: AdminClient) -> Iterator[str]:
 
 
 def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
-    """Give the group no new volumes, and move its volumes to the least loaded others. Raises ClientError."""
-    from keelfs.metaserver.groups.original import burden  # imports much of the server
-
-    nodes, failures = record(client, group).nodes, []
+    """Give the group no new volumes, and move its volumes to the least loaded others. Raises ClientError. A failure undoes the
+    mark, because no command clears it while the group has volumes."""
+    before = record(client, group)
     if all(one.draining or one.number == group for one in client.groups(at_leader=True)):
         raise ClientError("no other Raft group takes volumes; add one with `keelfs cluster group add`")
-    client.set_group(group, nodes=nodes, draining=True)
-    source = client.of_group(group)
+    client.set_group(group, nodes=before.nodes, draining=True)
+    try:
+        _move_all(client, group, tell)
+    except ClientError as error:
+        state = "still gets no new volumes"
+        with contextlib.suppress(ClientError):
+            if not before.draining:
+                client.set_group(group, nodes=record(client, group).nodes)
+                state = "gets new volumes again"
+        why = f"Raft group {group} is not drained, and {state}; remove the cause, and repeat the command"
+        raise ClientError(f"{why}\n{error}", exit_code=error.exit_code) from error
+
+
+def _move_all(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
+    from keelfs.metaserver.groups.original import burden  # imports much of the server
+
+    source, failures = client.of_group(group), []
     for volume in source.own_volumes():
         try:
             takers = [one for one in client.groups(at_leader=True) if one.answers and not one.draining]
@@ -241,5 +255,4 @@ def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
         except ClientError as error:
             failures.append(f"volume {volume.name}: {error}")
     if left := len(source.own_volumes()):
-        why = f"Raft group {group} gets no new volumes, but still has {left}; repeat the command"
-        raise ClientError("\n".join([why, *failures]), exit_code=ExitCode.PARTIAL)
+        raise ClientError("\n".join([f"volumes left: {left}", *failures]), exit_code=ExitCode.PARTIAL)

@@ -204,7 +204,7 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: s
     from keelfs.metaserver.server import serve
 
     rounds: list[Rounds] = []
-    groups, measured = GroupServers(config, sys.argv[1:], metrics), _metrics(metrics)
+    groups, measured = GroupServers(config, sys.argv[1:], metrics, ready.tell), _metrics(metrics)
 
     @contextlib.asynccontextmanager
     async def beside(node: Server) -> AsyncIterator[None]:
@@ -213,7 +213,8 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: s
 
     def serving(addresses: Addresses) -> None:
         _tell_clients(config, addresses)
-        ready.tell()
+        if config.group != 1:
+            ready.tell()
         if backup_check_s:
             tls = {"CA": config.tls.ca, "CERT": config.tls.cert, "KEY": config.tls.key} if config.tls is not None else {}
             environment = os.environ | {f"KEELFS_TLS_{name}": os.path.abspath(file) for name, file in tls.items()}
