@@ -2516,7 +2516,6 @@ class BeginLoadRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     ADOPT_FIELD_NUMBER: _builtins.int
-    GROUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     header: _builtins.bytes
     """the dump's, a keelfs.dump.v1.Header"""
@@ -2524,8 +2523,6 @@ class BeginLoadRequest(_message.Message):
     """where the objects are; "" = where the dump says"""
     adopt: _builtins.bool
     """the dump's volume is gone: its objects are this one's"""
-    group: _builtins.int
-    """as in CreateVolumeRequest"""
     def __init__(
         self,
         *,
@@ -2533,11 +2530,10 @@ class BeginLoadRequest(_message.Message):
         header: _builtins.bytes = ...,
         store: _builtins.str = ...,
         adopt: _builtins.bool = ...,
-        group: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "group", b"group", "header", b"header", "name", b"name", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "header", b"header", "name", b"name", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,3 +8,6 @@ RANDOM_BYTES: Final = 32
 HELD_MAX: Final = 1 << 18
 #: A cluster with more sessions than this has a *crowd*.
 CROWD: Final = 1024
+#: The sessions in one reply of Activity.Mounts.
+MOUNTS_PAGE_DEFAULT: Final = 50
+MOUNTS_PAGE_MAX: Final = 500

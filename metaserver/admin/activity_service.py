@@ -38,10 +38,9 @@ from keelfs.metaserver.serving.leader_activity import ALL
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos import activity_pb2_grpc
 from keelfs.protos.latency import Durations, quantile_s
+from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
 
 LISTED_MAX: Final = 20
-PAGE_DEFAULT: Final = 50
-PAGE_MAX: Final = 500
 _NAMES_MAX: Final = 10_000
 _ENTRIES_MAX: Final = 100_000  # read to find names; a directory far down in a larger one is shown by its number
 
@@ -232,8 +231,9 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
                 keys.append(order(seen))
         places = sorted(range(len(found)), key=keys.__getitem__)[request.offset :]
         reply = pb.MountsReply(total=len(found), window_ms=int(leader_state.activity.load().span_s * 1000))
-        async for at in paced(places[: min(request.limit or PAGE_DEFAULT, PAGE_MAX)]):
+        async for at in paced(places[: min(request.limit or MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX)]):
             reply.mounts.append(self._described(leader_state, found[at], with_operations=bool(request.session)))
+            reply.ranks.add(**{"text" if isinstance(keys[at], str) else "number": keys[at]})
         return reply
 
     async def _mounts(self, leader_state: LeaderState, volume: int, number: int = 0) -> AsyncIterator[Seen]:

@@ -340,7 +340,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
-        await self._place(check_volume_name(request.name), request.group)
+        await self._place(check_volume_name(request.name))
         await self._finalize_if_new(call)
         return await self._dumps.begin(self._leader_state(), request, call.identity)
 

@@ -90,7 +90,7 @@ class GroupAdmin(ClusterAdmin):
         require_success(await self._leader_state().writes.call(op, by=call.identity))
         return admin_pb2.SetPlaceReply()
 
-    async def _place(self, name: str, wanted: int) -> None:
+    async def _place(self, name: str, wanted: int = 0) -> None:
         """Return if this group is to create the volume. Otherwise raise a referral, to the first group or from it."""
         kept, own = self._leader_state().catalog, self._resources.config.group
         if not referrals.has_groups(self._resources):

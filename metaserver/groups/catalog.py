@@ -6,7 +6,7 @@ import abc
 import asyncio
 import contextlib
 import errno
-import time
+from collections.abc import Callable
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -22,6 +22,7 @@ from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.protos import admin_pb2
 from keelfs.raft.errors import ReplicationError
 
@@ -36,10 +37,11 @@ SURVEY_S: Final = 10.0
 class Catalog(abc.ABC):
     """For one leadership. `load`: as of the last survey."""
 
-    def __init__(self, resources: ServerResources, writes: Writes) -> None:
+    def __init__(self, resources: ServerResources, writes: Writes, measured: Callable[[], Load]) -> None:
         self._resources = resources
         self._txn = resources.store
         self._writes = writes
+        self._measured = measured
         self.calls: Final = GroupCalls(resources)
         self.load = admin_pb2.GroupLoad()
 
@@ -101,13 +103,12 @@ class Catalog(abc.ABC):
         """Measure the load and correct the places, after each SURVEY_S and when `now` is set."""
         unused: set[str] = set()  # reserved names without a volume, at the survey before
         while True:
-            began_s, cpu_s = self._resources.clock(), time.process_time()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SURVEY_S):
                     await now.wait()
             now.clear()
-            if (elapsed_s := self._resources.clock() - began_s) >= SURVEY_S / 2:
-                self.load.cpu = (time.process_time() - cpu_s) / elapsed_s
+            if (recent := self._measured()).span_s >= SURVEY_S / 2:
+                self.load.cpu = recent.cpu_s / recent.span_s
             unused = await self._review_volumes(unused)
 
     async def _review_volumes(self, were_unused: set[str]) -> set[str]:

@@ -65,7 +65,9 @@ class LeaderState(ServingState):
             else None
         )
         self.catalog: Final[Catalog] = (
-            Original(resources, self.writes) if config.group == FIRST else Copy(resources, self.writes, self._is_shown)
+            Original(resources, self.writes, self.activity.load)
+            if config.group == FIRST
+            else Copy(resources, self.writes, self.activity.load, self._is_shown)
         )
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
 

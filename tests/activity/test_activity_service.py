@@ -113,6 +113,10 @@ async def test_mounts_are_sorted_searched_and_paged(tmp_path):
             "host": "hanging",
         }
         assert {sort: (await names(sort=sort))[0] for sort in firsts} == firsts
+        for sort in firsts:  # the pages of several Raft groups are merged by these
+            ranks = [(one.number, one.text) for one in (await call.ok("Activity.Mounts", sort=sort)).ranks]
+            assert (len(ranks), sorted(ranks)) == (4, ranks)
+            assert ranks[0] < ranks[-1]
         assert await names(offset=1, limit=2) == ["slow", "fast"]
         assert await names(search="c:") == ["slow"]
         assert (await call("Activity.Mounts", sort="size")).reason == "bad-sort"

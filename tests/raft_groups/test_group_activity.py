@@ -12,10 +12,10 @@ import pytest
 from keelfs.admin.node import all_groups, cluster_view, group_activity
 from keelfs.admin.node.cluster_view import Level
 from keelfs.base.errors import ClientError
-from keelfs.metaserver.admin import activity_service
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos import admin_pb2
 from keelfs.protos.latency import Durations
+from keelfs.protos.session_limits import MOUNTS_PAGE_MAX
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 
 
@@ -61,10 +61,11 @@ def test_a_new_leader_adds_only_to_the_periods_that_it_has_seen() -> None:
 
 def test_a_page_of_mounts_may_lie_beyond_a_groups_first_page() -> None:
     def connect(addresses: tuple[str, ...]) -> nullcontext[SimpleNamespace]:
-        own = [pb.Mount(session=n, read_bytes_per_s=-n) for n in range(int(addresses[0]), 2400, 2)]
+        own = [pb.Mount(session=n) for n in range(int(addresses[0]), 2400, 2)]
 
         def mounts(request: pb.MountsRequest) -> pb.MountsReply:
-            return pb.MountsReply(total=len(own), mounts=own[request.offset :][: min(request.limit, activity_service.PAGE_MAX)])
+            page = own[request.offset :][: min(request.limit, MOUNTS_PAGE_MAX)]
+            return pb.MountsReply(total=len(own), mounts=page, ranks=[pb.MountsReply.Rank(number=one.session) for one in page])
 
         return nullcontext(SimpleNamespace(mounts=mounts))
 
@@ -73,7 +74,6 @@ def test_a_page_of_mounts_may_lie_beyond_a_groups_first_page() -> None:
     assert (page.total, [one.session for one in page.mounts]) == (2400, list(range(1500, 1550)))
     with pytest.raises(ClientError, match="choose a volume"):
         leaders.mounts(pb.MountsRequest(offset=group_activity.MOUNTS_MAX))
-    assert group_activity.ORDERS.keys() == activity_service.ORDERS.keys()
 
 
 def test_nobody_waits_for_a_group_that_hangs() -> None:

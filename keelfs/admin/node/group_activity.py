@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import all_groups
 from keelfs.admin.node.all_groups import Gathered
@@ -12,6 +12,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos.latency import Durations, quantile_s
+from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -24,20 +25,8 @@ MOVE: Final = "group-busy"  # the cause of the hint
 BUSY: Final = 0.5
 _GAIN_MIN: Final = 0.05
 _LISTED_MAX: Final = 20
-_PAGE_DEFAULT, _PAGE_MAX = 50, 500  # of Activity.Mounts
 MOUNTS_MAX: Final = 5000
 _PERIOD_S: Final = 20.0
-
-#: As ORDERS in metaserver/admin/activity_service.py.
-ORDERS: Final[dict[str, Callable[[pb.Mount], Any]]] = {
-    "latency": lambda it: -max(it.all.mean_s, it.longest_wait_ms / 1000 if it.longest_wait_ms >= 1000 else 0.0),
-    "operations": lambda it: -it.all.per_s,
-    "read": lambda it: -it.read_bytes_per_s,
-    "written": lambda it: -it.written_bytes_per_s,
-    "errors": lambda it: -it.errors_per_s - it.store_errors_per_s,
-    "hits": lambda it: it.cache_hit_ratio if it.HasField("cache_hit_ratio") else 2.0,
-    "host": lambda it: (f"{it.host}:{it.mountpoint}" if it.host else it.client).casefold(),
-}
 
 
 class Leaders:
@@ -69,13 +58,14 @@ class Leaders:
 
     def mounts(self, request: pb.MountsRequest) -> Gathered[pb.MountsReply]:
         """Any group may have the whole page, so each sends its mounts up to the page's end."""
-        end = request.offset + min(request.limit or _PAGE_DEFAULT, _PAGE_MAX)
+        end = request.offset + min(request.limit or MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX)
         if end > MOUNTS_MAX:
             why = f"with several Raft groups, only the first {MOUNTS_MAX} mounts are listed; search, or choose a volume"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         found = self.ask(lambda client: _first_mounts(client, request, end))
         replies = found.value.values()
-        every = sorted((one for reply in replies for one in reply.mounts), key=ORDERS[request.sort or "latency"])
+        ranked = chain.from_iterable(zip(one.ranks, one.mounts, strict=True) for one in replies)
+        every = [mount for _, mount in sorted(ranked, key=lambda pair: (pair[0].number, pair[0].text))]
         total, window_ms = sum(one.total for one in replies), max(one.window_ms for one in replies)
         return Gathered(pb.MountsReply(total=total, window_ms=window_ms, mounts=every[request.offset : end]), found.missing)
 
@@ -91,10 +81,10 @@ class Leaders:
 def _first_mounts(client: AdminClient, request: pb.MountsRequest, count: int) -> pb.MountsReply:
     reply, page = pb.MountsReply(), pb.MountsRequest()
     page.CopyFrom(request)
-    for offset in range(0, count, _PAGE_MAX):
-        page.offset, page.limit = offset, min(count - offset, _PAGE_MAX)
+    for offset in range(0, count, MOUNTS_PAGE_MAX):
+        page.offset, page.limit = offset, min(count - offset, MOUNTS_PAGE_MAX)
         reply.MergeFrom(client.mounts(page))
-        if reply.total <= offset + _PAGE_MAX:
+        if reply.total <= offset + MOUNTS_PAGE_MAX:
             break
     return reply
 
