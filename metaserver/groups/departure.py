@@ -59,7 +59,7 @@ class Answer(NamedTuple):
 class Source:
     """What a departure needs of its leadership. `log` raises ReplicationError, and `send(group, step)` raises Unanswered.
     `mirrored_ns`: the steady time up to which all mirrors have this group's entries; None without mirrors. `catalog_ns`:
-    the same for this group's copy of the catalog."""
+    the same for this group's copy of the catalog. `wait_for_capacity`: until the disk has taken enough of the changes."""
 
     txn: ReadTxn
     index_applied: Callable[[], int]
@@ -69,6 +69,7 @@ class Source:
     mirrored_ns: Callable[[], int | None]
     cluster_id: Callable[[], str]
     catalog_ns: Callable[[], int]
+    wait_for_capacity: Callable[[], Awaitable[None]]
 
 
 class Departure:
@@ -133,6 +134,8 @@ class Departure:
         return codec.decode_volume(self._volume, self._txn.get(keys.volume(self._volume)) or b"")
 
     async def _log(self, step: Leave, move: Move, *, batches: int = 0, removed: Sequence[bytes] = ()) -> None:
+        if removed:
+            await self._source.wait_for_capacity()
         op = LeaveVolume(self._volume, step, move.group, move.attempt, batches, tuple(removed), self._why_abort)
         require_success(await self._source.log(op))
 

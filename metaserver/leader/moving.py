@@ -45,6 +45,7 @@ class Moving:
             serving.mirroring.followed_by.needed_ns,
             resources.cluster_id,
             lambda: catalog.current_ns,
+            resources.pressure.wait_for_capacity,
         )
         self.departures: Final[dict[int, Departure]] = {}
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 from core_world import SECOND, DictTxn, World
 from test_core_snapshot_machine import Run
@@ -185,7 +186,17 @@ class Cluster:
         def now_ns() -> int:
             return group.now_ns
 
-        return Source(group.txn, lambda: group.index, log, send, now_ns, mirrored_ns, lambda: f"id{group.number}", now_ns)
+        return Source(
+            group.txn,
+            lambda: group.index,
+            log,
+            send,
+            now_ns,
+            mirrored_ns,
+            lambda: f"id{group.number}",
+            now_ns,
+            AsyncMock(),
+        )
 
     def _carry_out(self, op: e.Op, effect: Callable[[], Result]) -> Result:
         self.count += 1

@@ -12,6 +12,7 @@ import grpc
 import pytest
 from stream_peer import Harness, Peer, ino_of, serving
 
+from keelfs.base.tasks import cancel_all
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, reads
 from keelfs.core.cluster import moves
@@ -21,6 +22,7 @@ from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, meta_pb2
 from tests.waiting import until
@@ -150,3 +152,33 @@ async def test_an_operation_right_behind_the_pause_has_no_effect(tmp_path: Path)
         late = ops.OpenSession(source.volume, reads.volume(source.txn, source.volume).root, bytes(16), "late", "")
         paused, opened = await asyncio.gather(*map(source.leader.writes.call, (pause, late)), return_exceptions=True)
         assert (paused, type(opened)) == (ops.Result(first=1), VolumeFrozen)
+
+
+async def test_the_source_removes_keys_no_faster_than_its_disk_takes_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the deletions of a large volume fill the memory, and the group delays its other volumes."""
+    waiting, written = set[object](), asyncio.Event()
+
+    async def slow_disk(_: Checkpointer) -> None:
+        waiting.add(asyncio.current_task())
+        await written.wait()
+
+    monkeypatch.setattr(Checkpointer, "wait_for_capacity", slow_disk)
+    async with source_in(tmp_path) as source:
+        root = keys.inode(reads.volume(source.txn, source.volume).root)
+        await source.pause()
+        for step in (Leave.COMMIT, Leave.ACTIVATED):
+            op = ops.LeaveVolume(source.volume, step, attempt=moves.find(source.txn, source.volume).attempt)
+            assert not (await source.leader.writes.call(op)).errno
+        leaving = asyncio.create_task(
+            source.leader.moving.departures[source.volume].run()
+        )  # its task still waits for the target
+        try:
+            await until(lambda: leaving in waiting or source.txn.get(root) is None)
+            assert source.txn.get(root) is not None
+            written.set()
+            await until(lambda: source.txn.get(root) is None)
+        finally:
+            written.set()
+            await cancel_all([leaving])
