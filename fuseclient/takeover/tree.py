@@ -17,8 +17,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import Attr
 from keelfs.client.junctions.homes import BITMAP_BYTES
-from keelfs.client.junctions.log import TreeLog
-from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume
+from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.volume import RecordedVolume

@@ -16,7 +16,8 @@ from keelfs.fuseclient.takeover.records import VolumeRecords
 from keelfs.fuseclient.takeover.recovery import recover
 
 if TYPE_CHECKING:
-    from keelfs.client.assembly import DataParts
+    from keelfs.client.data.data_path import StoreDataPath
+    from keelfs.client.data.keyring import Keyring
     from keelfs.client.filesystem import FileSystem
 
 
@@ -31,7 +32,7 @@ class RecordedVolume(VolumeLog):
         self._is_on_trial = is_on_trial
         self._ended = ended
         self._session: WorkerSession | None = None
-        self._recovered: tuple[DataParts, FileSystem] | None = None
+        self._recovered: tuple[StoreDataPath, FileSystem] | None = None
 
     @property
     def has_unsaved(self) -> bool:
@@ -43,19 +44,19 @@ class RecordedVolume(VolumeLog):
         await self._session.attach()
         return self._session.meta
 
-    async def recover(self, parts: DataParts, files: FileSystem) -> None:
+    async def recover(self, data: StoreDataPath, keyring: Keyring, files: FileSystem) -> None:
         """Connect the file system to the records, and give it the state of earlier workers."""
         records, session = self.records, self._session
         assert session is not None
-        records.writes.encrypt_with(parts.keyring.data_keys.values())
-        records.writes.store = parts.data.store
+        records.writes.encrypt_with(keyring.data_keys.values())
+        records.writes.store = data.store
         files.locks.log = records
         session.repeated.drop_caches = files.cache.forget_all
         if self.continues:
             await recover(records, session, files)
         if records.changes.loss_slot is not None:
             session.report_loss()
-        self._recovered = parts, files
+        self._recovered = data, files
 
     def serves(self) -> None:
         """Call this when the file system reaches the kernel, before its first request."""
@@ -80,8 +81,8 @@ class RecordedVolume(VolumeLog):
     async def store(self) -> None:
         if self._recovered is None:
             return
-        parts, files = self._recovered
-        await parts.data.store()
+        data, files = self._recovered
+        await data.store()
         with contextlib.suppress(FsError):
             if (drained := files.cache.meta.drained()) is not None:
                 await drained

@@ -155,7 +155,7 @@ class Worker:
         self.records.space.limit = min(self.records.space.limit, dirty_bytes_max)
         # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
         files.cache.handles.begin_at(time.monotonic_ns() // 1000, above=max(self.records.handles, default=0))
-        await self.tree.top.recover(parts, files)
+        await self.tree.top.recover(parts.data, parts.keyring, files)
 
     @contextlib.asynccontextmanager
     async def driver(

@@ -39,9 +39,8 @@ from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings, seed_of
-from keelfs.client.junctions.log import TreeLog
 from keelfs.client.junctions.routing import Junctions
-from keelfs.client.junctions.volumes import VolumeClient
+from keelfs.client.junctions.volumes import TreeLog, VolumeClient
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
@@ -236,7 +235,7 @@ def cross_junctions(
             follow_settings(meta, own_parts, files, sync=sync)
             operations = files if adapt is None else await adapt(meta, files)
             await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)
-            await own_log.recover(own_parts, files)
+            await own_log.recover(own_parts.data, own_parts.keyring, files)
             return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)
 
     junctions = Junctions(top, start, tree_log)

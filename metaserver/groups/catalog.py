@@ -22,7 +22,6 @@ from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.protos import admin_pb2
 from keelfs.raft.errors import ReplicationError
 
@@ -37,11 +36,11 @@ SURVEY_S: Final = 10.0
 class Catalog(abc.ABC):
     """For one leadership. `load`: as of the last survey."""
 
-    def __init__(self, resources: ServerResources, writes: Writes, measured: Callable[[], Load]) -> None:
+    def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
         self._resources = resources
         self._txn = resources.store
         self._writes = writes
-        self._measured = measured
+        self._cpu_share = cpu_share
         self.calls: Final = GroupCalls(resources)
         self.load = admin_pb2.GroupLoad()
 
@@ -107,8 +106,7 @@ class Catalog(abc.ABC):
                 async with asyncio.timeout(SURVEY_S):
                     await now.wait()
             now.clear()
-            if (recent := self._measured()).span_s >= SURVEY_S / 2:
-                self.load.cpu = recent.cpu_s / recent.span_s
+            self.load.cpu = self._cpu_share()
             unused = await self._review_volumes(unused)
 
     async def _review_volumes(self, were_unused: set[str]) -> set[str]:

@@ -28,7 +28,6 @@ from keelfs.metaserver.groups.original import PREFIXES
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.protos import admin_pb2
 from keelfs.raft.errors import ReplicationError
 
@@ -43,9 +42,13 @@ class Copy(Catalog):
     """`is_shown` returns when the proxies have applied all that this leader has."""
 
     def __init__(
-        self, resources: ServerResources, writes: Writes, measured: Callable[[], Load], is_shown: Callable[[], Awaitable[None]]
+        self,
+        resources: ServerResources,
+        writes: Writes,
+        cpu_share: Callable[[], float],
+        is_shown: Callable[[], Awaitable[None]],
     ) -> None:
-        super().__init__(resources, writes, measured)
+        super().__init__(resources, writes, cpu_share)
         self._is_shown = is_shown
         self._is_renewed = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
         self._failing_since_s: float | None = None

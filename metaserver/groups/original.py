@@ -27,7 +27,6 @@ from keelfs.metaserver.groups.catalog import POLL_S, Catalog
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving.leader_activity import Load
 from keelfs.protos import admin_pb2
 
 #: For so long a change waits for the groups to confirm it. That covers an election.
@@ -50,8 +49,8 @@ class _Poll(NamedTuple):
 
 
 class Original(Catalog):
-    def __init__(self, resources: ServerResources, writes: Writes, measured: Callable[[], Load]) -> None:
-        super().__init__(resources, writes, measured)
+    def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
+        super().__init__(resources, writes, cpu_share)
         self._leadership = secrets.randbits(63) + 1
         self._changes = 0
         self._changed: deque[bytes] = deque(maxlen=_CHANGES_KEPT)  # keys, the newest first

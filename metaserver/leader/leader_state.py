@@ -65,9 +65,9 @@ class LeaderState(ServingState):
             else None
         )
         self.catalog: Final[Catalog] = (
-            Original(resources, self.writes, self.activity.load)
+            Original(resources, self.writes, self.activity.cpu_share)
             if config.group == FIRST
-            else Copy(resources, self.writes, self.activity.load, self._is_shown)
+            else Copy(resources, self.writes, self.activity.cpu_share, self._is_shown)
         )
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
 

@@ -122,6 +122,11 @@ class LeaderActivity:
 
     # --- the window ---
 
+    def cpu_share(self) -> float:
+        """Of a core, lately. A leadership counts as at least 5 s long, so that its start does not look like load."""
+        recent = self.load()
+        return recent.cpu_s / max(recent.span_s, 5.0)
+
     def load(self) -> Load:
         now, began = self._readings(), self._slots[0].began
         load = Load._make([new - old for new, old in zip(now, began, strict=True)])

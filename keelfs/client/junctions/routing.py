@@ -21,8 +21,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
 from keelfs.client.files.open_files import DirHandle
-from keelfs.client.junctions.log import TreeLog
-from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume, VolumeClient, VolumeKernel
+from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume, VolumeClient, VolumeKernel
 from keelfs.client.operations import PART_OF, Caller, DirItem, KernelCache, Opened, Operations
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import ROOT, TARGET

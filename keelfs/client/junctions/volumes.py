@@ -24,7 +24,7 @@ from keelfs.base.tasks import cancel_all, result_of
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.junctions.homes import Homes
-from keelfs.client.junctions.log import TreeLog
+from keelfs.client.junctions.log import VolumeLog
 from keelfs.client.operations import Caller, KernelCache, Operations
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.core.inode.junctions import TARGET
@@ -97,6 +97,26 @@ class Volume:
         while volume is not None:
             yield volume
             volume = None if volume.junction is None else volume.junction.above
+
+
+class TreeLog:
+    """Learns of each change of AttachedVolumes before a caller does. It records nothing; a mount with takeover extends it."""
+
+    def restore(self, volumes: AttachedVolumes) -> None:
+        """Tell them what earlier processes have seen."""
+
+    def of_volume(self, name: str) -> VolumeLog:
+        """For a volume that is about to be opened."""
+        return VolumeLog()
+
+    def opened(self, name: str) -> None:
+        """The volume serves, and reaches the kernel."""
+
+    def junction(self, ino: int, junction: Junction | None) -> None:
+        """A junction is new, or shows another volume. None: it is gone."""
+
+    def homes(self, volume: Volume, number: int, bitmap: int) -> None:
+        """A bitmap of Homes has a new bit."""
 
 
 class AttachedVolumes:
