@@ -259,13 +259,13 @@ def _with_attached(
     parts: DataParts,
     stack: contextlib.AsyncExitStack,
 ) -> Junctions:
-    async def adapt(meta: MetaClient, files: FileSystem) -> Operations:
+    async def adapt(meta: MetaClient) -> Callable[[FileSystem], Operations]:
         if meta.settings.acl and options.default_permissions and not top.files.acl:
             why = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         await _require_outside(config, meta.settings)
         squash = config.under(meta.terms).squash
-        return files if squash.who == "none" else SquashedCalls(files, squash)
+        return lambda files: files if squash.who == "none" else SquashedCalls(files, squash)
 
     log = None if config.worker is None else config.worker.tree
     return cross_junctions(config, top, parts, stack, read_only=options.read_only, sync=options.sync, log=log, adapt=adapt)

@@ -259,9 +259,11 @@ class AdminClient:
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only)
         return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
-    def move_volume(self, name: str, group: int = 0, *, abort: bool = False, force: bool = False) -> admin_pb2.MoveStatus:
+    def move_volume(
+        self, name: str, group: int = 0, *, abort: bool = False, force: bool = False, replace_copy: bool = False
+    ) -> admin_pb2.MoveStatus:
         """Begin or abort a move to another Raft group, without waiting for it. With neither, only ask how far it is."""
-        request = admin_pb2.MoveVolumeRequest(volume=name, group=group, abort=abort, force=force)
+        request = admin_pb2.MoveVolumeRequest(volume=name, group=group, abort=abort, force=force, replace_copy=replace_copy)
         return self._call("MoveVolume", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
 
     # dumps

@@ -2001,11 +2001,14 @@ class RaftGroup(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
+    DAMAGED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     founder: _builtins.str
     draining: _builtins.bool
     volumes: _builtins.int
     answers: _builtins.bool
+    damaged: _builtins.bool
+    """its record cannot be read, so `nodes` says nothing"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2030,10 +2033,11 @@ class RaftGroup(_message.Message):
         volumes: _builtins.int = ...,
         answers: _builtins.bool = ...,
         load: Global___GroupLoad | None = ...,
+        damaged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "answers", b"answers", "client", b"client", "draining", b"draining", "founder", b"founder", "load", b"load", "nodes", b"nodes", "number", b"number", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "answers", b"answers", "client", b"client", "damaged", b"damaged", "draining", b"draining", "founder", b"founder", "load", b"load", "nodes", b"nodes", "number", b"number", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2243,11 +2247,14 @@ class MoveVolumeRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     ABORT_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    REPLACE_COPY_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     group: _builtins.int
     abort: _builtins.bool
     force: _builtins.bool
-    """with `abort`: a volume that has arrived stops waiting for its source. With `group`: replace an outdated copy"""
+    """with `abort`: a volume that has arrived stops waiting for its source"""
+    replace_copy: _builtins.bool
+    """with `group`: first remove the outdated copy there"""
     def __init__(
         self,
         *,
@@ -2255,10 +2262,11 @@ class MoveVolumeRequest(_message.Message):
         group: _builtins.int = ...,
         abort: _builtins.bool = ...,
         force: _builtins.bool = ...,
+        replace_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "force", b"force", "group", b"group", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "force", b"force", "group", b"group", "replace_copy", b"replace_copy", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -626,12 +626,14 @@ class LeaveVolume(_message.Message):
     BATCHES_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     step: _builtins.int
     group: _builtins.int
     attempt: _builtins.int
     batches: _builtins.int
     why: _builtins.str
+    created_ns: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -644,10 +646,11 @@ class LeaveVolume(_message.Message):
         batches: _builtins.int = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         why: _builtins.str = ...,
+        created_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "group", b"group", "keys", b"keys", "step", b"step", "volume_id", b"volume_id", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "created_ns", b"created_ns", "group", b"group", "keys", b"keys", "step", b"step", "volume_id", b"volume_id", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

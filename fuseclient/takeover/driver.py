@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.operations import Caller, Operations
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.fuseclient.kernel import codec
@@ -65,7 +64,6 @@ class RecordingDriver(KernelDriver):
             self._senders = None  # a successor would know nothing of an answer that waited for its thread
         self._connection = connection
         self._tree = tree
-        self._closing = BackgroundTasks()
         self._recorded = records.requests
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
@@ -82,7 +80,6 @@ class RecordingDriver(KernelDriver):
         write = self._routes[Opcode.WRITE]
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
-        self._routes[Opcode.RELEASE] = dataclasses.replace(self._routes[Opcode.RELEASE], call=self._release)
         if not self._resends:
             for unique in self._recorded.tries:
                 self._connection.refuse(unique)
@@ -140,7 +137,7 @@ class RecordingDriver(KernelDriver):
         number, now_s = unique & _NUMBER, time.monotonic()
         opened = self._opened_by.pop(number, None)
         if opened is not None:  # the kernel never got this handle
-            self._close(*opened)
+            self._port.close(*opened)
         blame = self._recorded.came_again(number, now_s)
         if blame >= _BLAME_MAX and opcode != Opcode.SETLKW:
             _log.error(
@@ -160,21 +157,6 @@ class RecordingDriver(KernelDriver):
             return self._write_data(port, ino, request, caller)
         request.data.release()
         return port.operations.written_before(ino, request.fh, request.offset, first.count)
-
-    def _release(self, port: Port, ino: int, request: codec.Release, caller: Caller) -> Awaitable[None] | None:
-        return self._close(ino, request.fh)
-
-    def _close(self, ino: int, fh: int) -> Awaitable[None] | None:
-        """The answer must wait until the file's volume is resumed. Otherwise the handle's record would stay for good."""
-        volume = self._tree.volume_of(ino)
-        if volume is not None and not volume.is_resumed.is_set():
-            return self._closing.start(self._close_later(volume.is_resumed, ino, fh))
-        self._port.close(ino, fh)
-        return None
-
-    async def _close_later(self, is_resumed: asyncio.Event, ino: int, fh: int) -> None:
-        await is_resumed.wait()
-        self._port.close(ino, fh)
 
     def _answer_later(
         self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None

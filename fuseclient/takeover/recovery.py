@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 
-async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSystem) -> None:
-    """The session may end at any `await`. Then the records drop what is lost, so read them anew after each."""
+async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSystem, released: set[tuple[int, int]]) -> None:
+    """The session may end at any `await`. Then the records drop what is lost, so read them anew after each. `released`: the
+    inodes and handles that the kernel closes meanwhile."""
     meta = worker.meta
     # The earlier workers' changes come first: the attributes below must include them, and later writes go on top of them.
     await asyncio.gather(*(answer for _, answer in worker.inherited), return_exceptions=True)
@@ -50,9 +51,10 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
             _lose(records, file.ino, error)
             file.losses += 1
     records.writes.inherited.clear()
-    for key, fh in records.inherited_locks:
-        if fh not in records.handles and fh in records.locks.get(key, ()):  # closed, but the lock was not released yet
-            files.locks.release(key.ino, fh)
+    locking = {(key.ino, fh) for key, fh in records.inherited_locks if fh in records.locks.get(key, ())}
+    for ino, fh in locking | released:
+        if fh not in records.handles:  # closed, but not released yet
+            files.locks.release(ino, fh)
     for file in opened:
         files.io.closed(file)
 

@@ -7,7 +7,6 @@ own calls wait for that. So a Raft group that is away does not stop the other vo
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -29,14 +28,16 @@ _log = get_logger(__name__)
 
 
 class RecordedTree(TreeLog):
-    """`top`: the mounted volume."""
+    """`top`: the mounted volume. `is_proven`: an earlier worker has served with the same settings."""
 
-    def __init__(self, records: TakeoverRecords, top: RecordedVolume) -> None:
+    def __init__(self, records: TakeoverRecords, top: RecordedVolume, *, is_proven: bool) -> None:
         self.top = top
+        self._is_proven = is_proven
         self._records = records
         self._attached = {name: self._volume(name, continues=True) for name in records.attached}
         self._volumes: AttachedVolumes | None = None  # a mount of a snapshot has none
         self._was_open: set[str] = set()
+        self._unreported: set[str] = set()  # volumes with lost changes, whose records have ended before they were open
         self._resuming = BackgroundTasks()
 
     def __iter__(self) -> Iterator[RecordedVolume]:
@@ -51,9 +52,13 @@ class RecordedTree(TreeLog):
         return self._attached.get(home.name)
 
     def _volume(self, name: str, *, continues: bool) -> RecordedVolume:
-        return RecordedVolume(self._records.attached[name], continues=continues, ended=partial(self._ended, name))
+        return RecordedVolume(
+            self._records.attached[name], continues=continues, is_proven=self._is_proven, ended=partial(self._ended, name)
+        )
 
-    def _ended(self, name: str) -> None:
+    def _ended(self, name: str, has_loss: bool) -> None:
+        if has_loss and self._attached[name].continues:
+            self._unreported.add(name)
         del self._attached[name]
         self._records.remove(name)
 
@@ -75,19 +80,21 @@ class RecordedTree(TreeLog):
     def of_volume(self, name: str) -> RecordedVolume:
         if name not in self._attached:
             records = self._records.add(name)
-            if self._records.were_lost and name not in self._was_open:  # the lost records may have had changes of this volume
+            # Lost records may have had changes of any volume.
+            if name in self._unreported or (self._records.were_lost and name not in self._was_open):
                 records.changes.note_loss()
             self._attached[name] = self._volume(name, continues=False)
         return self._attached[name]
 
-    def opened(self, name: str) -> None:
+    def begin_serving(self, name: str) -> None:
         self._was_open.add(name)
-        self._attached[name].serves()
+        self._unreported.discard(name)
+        self._attached[name].begin_serving()
 
     def junction(self, ino: int, junction: Junction | None) -> None:
         value = None
         if junction is not None:
-            shown = junction.shown
+            shown = junction.bound
             value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
         self._records.slots.raise_format()
         self._records.notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
@@ -98,32 +105,29 @@ class RecordedTree(TreeLog):
 
     # --- the sessions of earlier workers
 
+    def unsaved(self) -> list[str]:
+        return [*self._unreported, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
+
+    def released(self, volume: Volume, ino: int, fh: int) -> None:
+        if volume.name in self._attached:
+            self._attached[volume.name].release(ino, fh)
+
     def resume(self) -> None:
-        """Call this before the first request."""
-        self.top.serves()
+        """Call this before the first request, and `stop` after the last."""
+        self.top.begin_serving()
         for name, volume in self._attached.items():
             self._resuming.start(self._resume(name, volume))
 
     async def _resume(self, name: str, volume: RecordedVolume) -> None:
+        assert self._volumes is not None
         complaint = ""
-        while not volume.is_resumed.is_set():
+        while volume.awaits_recovery and self._attached.get(name) is volume:
             try:
-                await self._open(name)
+                await self._volumes.client_of(self._volumes.named(name))
             except FsError as error:
                 if complaint != (complaint := str(error)):
                     _log.error("an attached volume cannot be taken over, and its calls fail", volume=name, why=complaint)
                 await asyncio.sleep(_RETRY_S)
 
-    async def _open(self, name: str) -> None:
-        assert self._volumes is not None
-        await self._volumes.client_of(self._volumes.named(name))
-
-    async def finish(self) -> None:
-        """After the unmount: resume the volumes that have unsaved changes, so that these are stored."""
+    async def stop(self) -> None:
         await self._resuming.close()
-        for name, volume in list(self._attached.items()):
-            if volume.has_unsaved and not volume.is_resumed.is_set():
-                with contextlib.suppress(FsError):
-                    await self._open(name)
-                assert self._volumes is not None
-                self._volumes.has_lost |= not volume.is_resumed.is_set()

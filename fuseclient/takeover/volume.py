@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -22,17 +21,29 @@ if TYPE_CHECKING:
 
 
 class RecordedVolume(VolumeLog):
-    """`is_resumed` is set once the volume serves, or has ended. `ended` is called when its session is over."""
+    """`continues`: an earlier worker has begun the session. `ended` is called when the session is over, with whether
+    changes are lost that no file system has learned of."""
 
     def __init__(
-        self, records: VolumeRecords, *, continues: bool, is_on_trial: bool = False, ended: Callable[[], None] = lambda: None
+        self,
+        records: VolumeRecords,
+        *,
+        continues: bool,
+        is_proven: bool = False,
+        is_on_trial: bool = False,
+        ended: Callable[[bool], None] = lambda _: None,
     ) -> None:
         self.records, self.continues, self.write_log = records, continues, records.writes.file
-        self.is_resumed = asyncio.Event()
+        self.is_proven = is_proven and bool(records.inherited_inodes or self.has_unsaved)  # the earlier worker has served it
+        self._released: set[tuple[int, int]] = set()
         self._is_on_trial = is_on_trial
         self._ended = ended
         self._session: WorkerSession | None = None
         self._recovered: tuple[StoreDataPath, FileSystem] | None = None
+
+    @property
+    def awaits_recovery(self) -> bool:
+        return self.continues and self._recovered is None
 
     @property
     def has_unsaved(self) -> bool:
@@ -53,28 +64,32 @@ class RecordedVolume(VolumeLog):
         files.locks.log = records
         session.repeated.drop_caches = files.cache.forget_all
         if self.continues:
-            await recover(records, session, files)
+            await recover(records, session, files, self._released)
         if records.changes.loss_slot is not None:
             session.report_loss()
         self._recovered = data, files
 
-    def serves(self) -> None:
+    def release(self, ino: int, fh: int) -> None:
+        """The kernel has closed a file before the recovery has ended."""
+        self.records.closed(fh)
+        self._released.add((ino, fh))
+
+    def begin_serving(self) -> None:
         """Call this when the file system reaches the kernel, before its first request."""
         assert self._recovered is not None
         if self.continues:
             cache = self._recovered[1].cache
             cache.forget_all()
             cache.reconnected()
-        self.is_resumed.set()
 
     async def close(self) -> None:
         """An inherited session outlasts a failed attempt to open the volume, because its end would drop the records."""
-        if self.continues and self._recovered is None and self.records.changes.session is not None:
+        if self.awaits_recovery and self.records.changes.session is not None:
             return
+        has_loss = self._recovered is None and self.records.changes.loss_slot is not None
         if self._session is not None:
             await self._session.meta.close()
-        self._ended()
-        self.is_resumed.set()
+        self._ended(has_loss)
 
     # --- leaving
 

@@ -144,7 +144,7 @@ class Worker:
                 self.records.slots.raise_format()
                 self.records.notes.set(kinds.URL_NOTE, f"{found.volume}/".encode() + found.subdir)
             top = RecordedVolume(self.records.top, continues=self.continues, is_on_trial=self._is_on_trial)
-            self.tree = RecordedTree(self.records, top)
+            self.tree = RecordedTree(self.records, top, is_proven=self.is_proven)
             return await top.connect(found, name, **options)
 
         volume, _, subdir = self.records.notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
@@ -197,7 +197,7 @@ class Worker:
         if is_owner:
             with contextlib.suppress(ClientError):
                 await asyncio.to_thread(mounted.unmount)
-        await self.tree.finish()
+        await self.tree.stop()
 
     async def _open(
         self, mountpoint: Path, options: kernel_mount.MountOptions, chosen: DriverOptions

@@ -122,6 +122,7 @@ class RecordedWrites:
         self._fresh_bytes += size + _EXTRA_BYTES
         if self._storing is not None and not self._storing.done():
             return _ended(self._storing) if size and space.used > space.limit else None
+        # Each volume has an equal share.
         if 2 * min(space.used, self._fresh_bytes * space.volumes) > space.limit and self.store is not None:
             self._fresh_bytes = 0
             self._storing = asyncio.get_running_loop().create_task(self.store())

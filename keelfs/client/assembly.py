@@ -203,10 +203,10 @@ def cross_junctions(
     sync: bool = False,
     refusal: str = "",
     log: TreeLog | None = None,
-    adapt: Callable[[MetaClient, FileSystem], Awaitable[Operations]] | None = None,
+    adapt: Callable[[MetaClient], Awaitable[Callable[[FileSystem], Operations]]] | None = None,
 ) -> Junctions:
     """The top volume with those that are attached to it. They get its options, but no cache group and no data processes.
-    `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what callers use for it."""
+    `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what wraps its calls."""
     nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # of the Raft groups that have answered
     tree_log = log or TreeLog()
 
@@ -220,10 +220,11 @@ def cross_junctions(
             for node in meta.dialer.placement.nodes:
                 nodes.put(node, True)
             _follow_credentials(meta, config.access, own_stack)
+            wrap = None if adapt is None else await adapt(meta)
             own = replace(config, url=meta.url, group=None, data_processes=0, shares=parts.data.transfers)
             only_reads = read_only or meta.terms.read_only
             own_parts = await start_data_path(
-                own, meta, own_stack, "", read_only=only_reads, is_proven=own_log.continues, write_log=own_log.write_log
+                own, meta, own_stack, "", read_only=only_reads, is_proven=own_log.is_proven, write_log=own_log.write_log
             )
             options = replace(top.files.options, atime=NOATIME) if only_reads else top.files.options
             if adapt is None:  # a kernel enforces ACLs in all volumes or in none
@@ -233,7 +234,7 @@ def cross_junctions(
             files.cache.handles.count_with(top.files.cache.handles)
             enable_set_aside(meta, own_parts.data, files, str(meta.url))
             follow_settings(meta, own_parts, files, sync=sync)
-            operations = files if adapt is None else await adapt(meta, files)
+            operations = files if wrap is None else wrap(files)
             await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)
             await own_log.recover(own_parts.data, own_parts.keyring, files)
             return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)

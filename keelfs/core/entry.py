@@ -601,7 +601,7 @@ class DropClone:
 @_value
 class LeaveVolume:
     """A step of a move at its source (ops/leave_volume.py). `group`: the target. `batches`: how many it has received. `keys`:
-    to remove. `why`: the reason of an abort."""
+    to remove. `why`: the reason of an abort. `created_ns`: of the volume, for OUTDATED."""
 
     volume: int
     step: int
@@ -610,6 +610,7 @@ class LeaveVolume:
     batches: int = 0
     keys: tuple[bytes, ...] = ()
     why: str = ""
+    created_ns: int = 0
 
 
 @_value

@@ -90,7 +90,8 @@ class GroupAdmin(ClusterAdmin):
         op = Place(request.group, request.moves, request.created_ns).op(name, How.RELEASE if request.release else How.CLAIM)
         result = await writes.call(op, by=call.identity)
         if result.errno == errno.EEXIST and (here := catalog.local_place(self._txn, name)) is not None:
-            await writes.call(here.op(name, How.CLAIM))  # without a place, the caller would go on serving its older volume
+            # The first group's own volumes have no place. Record one, so that the caller learns that its volume is outdated.
+            await writes.call(here.op(name, How.CLAIM))
         require_success(result)
         return admin_pb2.SetPlaceReply()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 from dataclasses import replace
 from typing import Final
@@ -45,7 +44,7 @@ class MoveAdmin(GroupAdmin):
         if request.abort:
             await self._abort(leader_state, volume, call.identity, force=request.force)
         elif request.group:
-            await self._begin(leader_state, volume, request.group, call.identity, force=request.force)
+            await self._begin(leader_state, volume, request.group, call.identity, replace_copy=request.replace_copy)
         move, departure = moves.find(self._txn, volume.id), leader_state.moving.departures.get(volume.id)
         reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.word, aborted=move.why)
         reply.other_group = move.group if move.is_under_way else 0
@@ -53,9 +52,8 @@ class MoveAdmin(GroupAdmin):
             reply.keys_sent, reply.trouble = departure.sent, departure.trouble
         return reply
 
-    async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str, *, force: bool) -> None:
-        """Do nothing if the volume is in that group, or on its way. `force`: the target first removes its outdated copy. It
-        never does that by itself, because clients may have written to the copy while this group was down."""
+    async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str, *, replace_copy: bool) -> None:
+        """Do nothing if the volume is in that group, or on its way."""
         move, target = moves.find(self._txn, volume.id), catalog.group(self._txn, group)
         if group == (move.group if move.phase in _COPYING else self._resources.config.group):
             return
@@ -70,13 +68,25 @@ class MoveAdmin(GroupAdmin):
         }
         if why := next((text for text, applies in refusals.items() if applies), ""):
             raise AdminError(errno.EINVAL if target is None else errno.EBUSY, "refused", f"cannot move {volume.name!r}: {why}")
-        if force and move.moves and quarantine.find(self._txn, volume.id) is None:
-            outdated = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, volume.created_ns)
-            with contextlib.suppress(Unanswered):  # the move reports that, or a copy that is left
-                await leader_state.moving.send(group, outdated)
+        if replace_copy:
+            await self._remove_copy(leader_state, volume, group)
         result = await leader_state.writes.call(ops.LeaveVolume(volume.id, Leave.BEGIN, group), by=by)
         if result.errno != errno.ESTALE or moves.find(self._txn, volume.id).group != group:  # another command was first
             require_success(result)
+
+    async def _remove_copy(self, leader_state: LeaderState, volume: Volume, group: int) -> None:
+        """A group never removes an outdated copy by itself: clients may have written to it while this group was down."""
+        step = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, created_ns=volume.created_ns)
+        try:
+            if quarantine.find(self._txn, volume.id) is not None:
+                why = "the volume is in quarantine, and the copy may be all that is sound"
+            else:
+                result = (await leader_state.moving.send(group, step)).result
+                why = result.detail if result.errno == errno.EBUSY else ""  # otherwise it has no copy at rest
+        except Unanswered as error:
+            why = str(error)
+        if why:
+            raise AdminError(errno.EBUSY, "refused", f"cannot remove the copy of {volume.name!r} in Raft group {group}: {why}")
 
     async def _abort(self, leader_state: LeaderState, volume: Volume, by: str, *, force: bool) -> None:
         """`force`: at the target, stop waiting for a source that is lost."""
@@ -94,8 +104,8 @@ class MoveAdmin(GroupAdmin):
         leader_state = self._leader_state()
         kind = request.step.WhichOneof("op") or ""
         op = log_format.SERVICE_OPS[kind].read(getattr(request.step, kind)) if kind in _STEPS else None
-        is_of_source = isinstance(op, ops.LeaveVolume) and op.step != Leave.OUTDATED
-        if op is None or is_of_source or request.group != self._resources.config.group:
+        is_local_step = isinstance(op, ops.LeaveVolume) and op.step != Leave.OUTDATED
+        if op is None or is_local_step or request.group != self._resources.config.group:
             raise AdminError(errno.EINVAL, "invalid", f"this is no step of a move to Raft group {self._resources.config.group}")
         if not catalog.exists(self._txn):
             result = ops.Result(errno.EAGAIN, "it has not copied the catalog yet")

@@ -192,10 +192,10 @@ def burden(group: admin_pb2.RaftGroup) -> tuple[int, int]:
 
 def listed(resources: ServerResources) -> list[admin_pb2.RaftGroup]:
     """The groups and their addresses, at a node of the first group."""
-    found = []
+    found, sound = [], catalog.sound_groups(resources.store)
     for one in catalog.groups(resources.store):
         at = addresses.of_group(resources, one.number)
-        found.append(admin_pb2.RaftGroup(**one._asdict(), client=at.client, admin=at.admin))
+        found.append(admin_pb2.RaftGroup(**one._asdict(), client=at.client, admin=at.admin, damaged=one not in sound))
     return found
 
 

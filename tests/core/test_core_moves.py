@@ -132,15 +132,15 @@ def test_a_copy_is_removed_only_if_the_owner_and_the_catalog_name_a_later_move_o
     group = cluster.groups[1]
     created_ns = reads.volume(group.txn, cluster.volume).created_ns
     for listed, told_ns, expected in (
-        (catalog.Place(0), created_ns, errno.ESTALE),
-        (catalog.Place(2, 0, created_ns), created_ns, errno.ESTALE),
-        (catalog.Place(3, 1, created_ns), created_ns, errno.ESTALE),
-        (catalog.Place(2, 1, created_ns + 1), created_ns + 1, errno.ESTALE),  # a restore can repeat a volume's number
-        (catalog.Place(2, 1, created_ns), created_ns + 1, errno.ESTALE),
+        (catalog.Place(0), created_ns, errno.EBUSY),
+        (catalog.Place(2, 0, created_ns), created_ns, errno.EBUSY),
+        (catalog.Place(3, 1, created_ns), created_ns, errno.EBUSY),
+        (catalog.Place(2, 1, created_ns + 1), created_ns + 1, errno.EBUSY),  # a restore can repeat a volume's number
+        (catalog.Place(2, 1, created_ns), created_ns + 1, errno.EBUSY),
         (catalog.Place(2, 1, created_ns), created_ns, 0),
     ):
         group.serve(listed.op("vol", catalog.How.COPY))
-        assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, told_ns)).errno == expected, listed
+        assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, created_ns=told_ns)).errno == expected, listed
     assert not moves.may_delete(group.txn, cluster.volume)
 
 

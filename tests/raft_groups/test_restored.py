@@ -31,8 +31,8 @@ async def restore(cluster: Groups, group: int) -> None:
     await cluster.start(group)
 
 
-async def move(cluster: Groups, group: int, *, force: bool = False) -> None:
-    await cluster.admin(lambda client: relocation.move(client, "a", group, print, force=force))
+async def move(cluster: Groups, group: int, *, replace_copy: bool = False) -> None:
+    await cluster.admin(lambda client: relocation.move(client, "a", group, print, replace_copy=replace_copy))
 
 
 @pytest.mark.parametrize(
@@ -55,14 +55,17 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
             assert (await cluster.admin(lambda client: client.volume("a"), at=at)).id == new.id
         assert [one.id for one in await cluster.admin(lambda client: client.volumes())] == [new.id]
         assert (
-            await cluster.admin(lambda client: list(backup_rounds.run(client, time.time(), due_only=True)), at=old_home) == []
+            await cluster.admin(
+                lambda client: list(backup_rounds.run(client, time.time() + 7 * 86400, due_only=True)), at=old_home
+            )
+            == []
         )
         with pytest.raises(ClientError, match="another volume of that name"):
-            await move(cluster, old_home, force=True)
+            await move(cluster, old_home, replace_copy=True)
 
 
 @pytest.mark.parametrize("home", [2, pytest.param(1, marks=pytest.mark.soak)])
-async def test_a_forced_move_replaces_an_outdated_copy(tmp_path: Path, home: int) -> None:
+async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path, home: int) -> None:
     async with groups(tmp_path, 2) as cluster:
         volume = (await cluster.create("a", home)).id
         async with cluster.mounted("a") as meta:
@@ -74,9 +77,11 @@ async def test_a_forced_move_replaces_an_outdated_copy(tmp_path: Path, home: int
         await restore(cluster, home)
         store = cluster.sites[home].server.store
         await until(lambda: catalog.is_outdated(store, volume))
-        with pytest.raises(ClientError, match=r"outdated copy.*--force"):
+        with pytest.raises(ClientError, match=r"outdated copy.*--replace-copy"):
             await move(cluster, home)
-        await move(cluster, home, force=True)
+        with pytest.raises(ClientError, match="outdated copy"):
+            await cluster.admin(lambda client: relocation.move(client, "a", home, print, force=True))
+        await move(cluster, home, replace_copy=True)
         assert (await cluster.admin(lambda client: client.inode_info("a", path=b"after"))).attr
         assert (store.get(keys.inode(after)) is not None, list(reads.doomed(store))) == (True, [])
         assert invariants.check(store) == []

@@ -11,8 +11,9 @@ from unittest.mock import ANY
 import pytest
 
 from keelfs import admin_client
-from keelfs.admin.node.groups import record
+from keelfs.admin.node.groups import drain, record
 from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
 from keelfs.core import invariants, keys
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Grant, Role
@@ -101,5 +102,7 @@ async def test_a_damaged_record_of_a_group_holds_back_no_revocation_and_can_be_r
         assert not grant_table.of_name(copy, "ann")
         assert [one.number for one in catalog.sound_groups(first.server.store)] == [3 - number]  # its members stay
         assert f"keelfs cluster group set {number}" in str(invariants.check(first.server.store))
+        with pytest.raises(ClientError, match="is damaged"):  # it would write the record back, with all nodes
+            await cluster.admin(lambda client: drain(client, number, print))
         await cluster.admin(lambda client: client.set_group(number, draining=record(client, number).draining))
         assert catalog.sound_groups(first.server.store) == [Group(1), Group(2, founder=ANY if number == 1 else "")]

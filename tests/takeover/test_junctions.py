@@ -11,13 +11,16 @@ import os
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
+from keelfs.base.exit_codes import ExitCode
 from keelfs.client.junctions.volumes import OPEN_MAX
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
+from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
 from tests.cluster import Cluster
 from tests.fuse.test_fuse_junctions import errno_of, frozen
 from tests.takeover.held import Held, Mortal, mounted
@@ -46,6 +49,17 @@ def require_clean(cluster: Cluster, volume: str) -> None:
 def is_locked(path: Path) -> bool:
     with path.open() as file:
         return errno_of(fcntl.flock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+
+
+def recorded(mount: Held) -> list[Record] | None:
+    """None if the worker has changed the records meanwhile."""
+    with suppress(Damaged), closing(Slots(mount.state / RECORDS_FILE)) as slots:
+        return slots.load()
+    return None
+
+
+def has_handles(mount: Held) -> bool:
+    return (found := recorded(mount)) is None or any(record.kind == kinds.HANDLE for record in found)
 
 
 def format_of(mount: Held) -> int:
@@ -109,8 +123,9 @@ def test_a_volume_that_is_away_delays_only_its_own_calls(held: Held) -> None:
 
 
 @pytest.mark.soak
-def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held) -> None:
-    """The kernel sends only RELEASE for it. Were that answered at once, no worker would ever release the lock."""
+@pytest.mark.parametrize("dies_again", [False, True])
+def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held, dies_again: bool) -> None:
+    """The kernel sends only RELEASE for it, and never again."""
     cluster, name = held.cluster, attach(held.cluster)
     (held.path / name / "f").write_bytes(PACKED)
     with (held.path / name / "f").open("rb") as file:
@@ -119,12 +134,14 @@ def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held) -> None:
     with frozen(cluster.group_pid("n1", 2)):
         held.crash()
         assert LIBC.munmap(ctypes.c_void_p(address), 1) == 0
-        os.statvfs(held.path)
-        held.crash()
+        wait_for(lambda: not has_handles(held), "the RELEASE")
+        if dies_again:
+            held.crash()
     wait_for(lambda: not is_locked(cluster.mountpoint / name / "f"), "the release")
 
 
 @pytest.mark.soak
+@pytest.mark.leases
 def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "ending")):
@@ -132,8 +149,8 @@ def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluste
         for number in range(20):
             (here / str(number)).write_text("before")
         assert two_groups.holder(here / "19")
-        with frozen(two_groups.group_pid("n1", 2)):
-            (here / "f").write_text("under the lease")
+        with ThreadPoolExecutor() as threads, frozen(two_groups.group_pid("n1", 2)):
+            threads.submit((here / "f").write_text, "under the lease").result(60)
             mount.crash()
             subprocess.run(["umount", mount.path], check=True, timeout=60)
         assert two_groups.mounts.pop(mount.name).wait() == 0
@@ -160,6 +177,26 @@ def test_changes_wait_in_the_records_while_their_key_is_missing(two_groups: Clus
             both.write_bytes(keys)
             wait_for(lambda: errno_of(os.fsync, file.fileno()) == 0, "the key", every_s=0.2)
         assert (mount.path / inner / "f").read_bytes() == b"secret" * 999
+
+
+@pytest.mark.soak
+def test_an_unmount_reports_changes_whose_key_is_missing(two_groups: Cluster) -> None:
+    key, other = two_groups.home / "third.key", two_groups.home / "fourth.key"
+    for path in (key, other):
+        two_groups.keelfs("volume", "key", "create", path)
+    outer = attach(two_groups, "", "--key-file", key)
+    inner = attach(two_groups, outer, "--key-file", other)
+    (both := two_groups.home / "two.key").write_bytes(key.read_bytes() + other.read_bytes())
+    both.chmod(0o600)
+    mount = Held(two_groups, "unsaved")
+    two_groups.mount(mount.name, "--state-dir", mount.state, "--key-file", both, url=f"{two_groups.url}/{outer}")
+    fd = os.open(mount.path / inner / "f", os.O_CREAT | os.O_WRONLY)
+    both.write_bytes(key.read_bytes())
+    os.write(fd, PACKED)
+    mount.crash()
+    assert errno_of(os.close, fd) == errno.ENOKEY
+    subprocess.run(["umount", mount.path], check=True, timeout=60)
+    assert two_groups.mounts.pop(mount.name).wait() == ExitCode.PARTIAL
 
 
 @pytest.mark.soak
@@ -224,6 +261,7 @@ def test_idle_volumes_leave_the_records(held: Held) -> None:
     with held.cluster.admin() as client:
         sessions = client.of_group(2).status
         wait_for(lambda: sum(one.volume in names for one in sessions().sessions) <= OPEN_MAX, "idle sessions", every_s=0.5)
+    wait_for(lambda: 0 < len({record.section for record in recorded(held) or ()}) <= OPEN_MAX + 1, "their sections to end")
 
 
 @pytest.fixture(scope="module", params=["async", "sync"])

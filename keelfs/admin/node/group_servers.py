@@ -33,11 +33,12 @@ _log = get_logger(__name__)
 
 _LOOK_S: Final = 0.5
 _CONFIRM_S: Final = 5.0
+_READY_S: Final = 60.0  # systemd must not stop the first group because another one hangs
 
 
 class GroupServers:
     """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`. `ready` is called once, when
-    each group that the node knows at its start serves, or has failed to start."""
+    each group that the node knows at its start serves or has failed to start, or after _READY_S."""
 
     layout: Layout
     _server: Server
@@ -52,6 +53,11 @@ class GroupServers:
         self._keepers: dict[int, GroupKeeper] = {}
         self._ending = threading.Event()
         self._stops = False
+
+    @property
+    def has_further(self) -> bool:
+        """Whether the node has further groups, or is to create some."""
+        return bool(group_directory.further(self.data) or group_directory.wanted(self.data))
 
     @contextlib.asynccontextmanager
     async def beside(self, server: Server) -> AsyncIterator[None]:
@@ -83,6 +89,7 @@ class GroupServers:
     async def _watch(self) -> None:
         # The state lacks the newest groups until the first group has a leader again.
         known, wanted, told = set(group_directory.further(self.data)), group_directory.wanted(self.data), ""
+        until_s = self._loop.time() + _READY_S
         while True:
             try:
                 known |= {one.number for one in catalog.groups(self._server.store)}
@@ -98,7 +105,8 @@ class GroupServers:
                 is_creating = False
                 if told != (told := str(error)):
                     _log.error("the other Raft groups cannot be started", reason=told)
-            if self._ready is not None and not is_creating and not any(one.is_starting for one in self._keepers.values()):
+            is_starting = is_creating or any(one.is_starting for one in self._keepers.values())
+            if self._ready is not None and (not is_starting or self._loop.time() > until_s):
                 self._ready()
                 self._ready = None
             await asyncio.sleep(_LOOK_S)

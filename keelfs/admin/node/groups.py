@@ -222,7 +222,8 @@ def half_moves(client: AdminClient) -> Iterator[str]:
 def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
     """Give the group no new volumes, and move its volumes to the least loaded others. Raises ClientError. A failure undoes the
     mark, because no command clears it while the group has volumes."""
-    before = record(client, group)
+    if (before := record(client, group)).damaged:
+        raise ClientError(f"the record of Raft group {group} is damaged; first run `keelfs cluster group set {group} --nodes`")
     if all(one.draining or one.number == group for one in client.groups(at_leader=True)):
         raise ClientError("no other Raft group takes volumes; add one with `keelfs cluster group add`")
     client.set_group(group, nodes=before.nodes, draining=True)

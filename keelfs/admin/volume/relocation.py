@@ -22,14 +22,17 @@ def destination(status: admin_pb2.MoveStatus) -> int:
     return status.other_group if status.phase in (Phase.COPYING.word, Phase.PAUSED.word) else 0
 
 
-def move(client: AdminClient, name: str, group: int, say: Callable[[str], None], *, force: bool = False) -> None:
+def move(
+    client: AdminClient, name: str, group: int, say: Callable[[str], None], *, force: bool = False, replace_copy: bool = False
+) -> None:
     """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
-    ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors, or with an outdated copy."""
+    ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors. `replace_copy`: first remove
+    the outdated copy in that group."""
     if (status := client.move_volume(name)).phase == _ARRIVED:
         status = _wait(client, name, status, say)
     if not force and group not in (status.group, destination(status)):
         _require_mirrors(client, name, group)
-    status = _wait(client, name, client.move_volume(name, group, force=force), say)
+    status = _wait(client, name, client.move_volume(name, group, replace_copy=replace_copy), say)
     if status.group != group:
         why = status.aborted or "another command has moved it"
         raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")

@@ -213,11 +213,12 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: s
 
     def serving(addresses: Addresses) -> None:
         _tell_clients(config, addresses)
-        if config.group != 1:
+        if config.group != 1 or not groups.has_further:
             ready.tell()
         if backup_check_s:
             tls = {"CA": config.tls.ca, "CERT": config.tls.cert, "KEY": config.tls.key} if config.tls is not None else {}
             environment = os.environ | {f"KEELFS_TLS_{name}": os.path.abspath(file) for name, file in tls.items()}
+            environment.pop("NOTIFY_SOCKET", None)
             rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
 
     try:

@@ -295,11 +295,10 @@ def move_volume(
     group: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="The Raft group to move it to.", show_default=False)] = 0,
     abort: Annotated[bool, typer.Option("--abort", help="Abort the move that is under way.")] = False,
     force: Annotated[
-        bool,
-        typer.Option(
-            "--force",
-            help="Even if a mirror or the group loses its copy. With --abort: stop waiting for a lost source.",
-        ),
+        bool, typer.Option("--force", help="Even if a mirror loses the volume. With --abort: stop waiting for a lost source.")
+    ] = False,
+    replace_copy: Annotated[
+        bool, typer.Option("--replace-copy", help="Remove the outdated copy that a restore has left in that group.")
     ] = False,
     admin_at: AdminOption = "",
 ) -> None:
@@ -314,7 +313,7 @@ def move_volume(
         if abort:
             group = relocation.abort(client, name, force=force)
         else:
-            relocation.move(client, name, group, say, force=force)
+            relocation.move(client, name, group, say, force=force, replace_copy=replace_copy)
     note = "" if not is_needless else "; no move was under way" if abort else " already"
     say(f"volume {name} is in Raft group {group}{note}")
 

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 class VolumeLog:
-    """Begins and ends the session of a volume. `continues`: an earlier process has begun it."""
+    """Begins and ends the session of a volume. `is_proven`: see start_data_path."""
 
-    continues = False
+    is_proven = False
     write_log: Callable[[int], WriteLog] | None = None
     _meta: MetaClient | None = None
 

@@ -208,8 +208,10 @@ class Junctions:
         return target.encode()
 
     def _release(self, ino: int, fh: int) -> None:
-        if (client := self.volumes.homes.of(ino).client) is not None:
-            client.operations.locks.release(ino, fh)
+        if (volume := self.volumes.homes.of(ino)).client is None:
+            self.volumes.log.released(volume, ino, fh)
+        else:
+            volume.client.operations.locks.release(ino, fh)
 
     async def _opendir(self, ino: int, caller: Caller) -> Opened:
         """The handle stays with its volume, even if the junction is detached."""
@@ -219,8 +221,7 @@ class Junctions:
             self._directories[opened.fh] = at
         return opened
 
-    def _call_open(self, name: str, show: _Show, ino: int, fh: int, *arguments: Any, **options: Any) -> Any:
-        """For calls about an open directory."""
+    def _call_on_directory(self, name: str, show: _Show, ino: int, fh: int, *arguments: Any, **options: Any) -> Any:
         if (at := self._directories.get(fh)) is not None:
             return self._call_at(at, name, show, fh, *arguments, **options)
         if fh in self._top.files.cache.handles.dirs or not self._is_routing:
@@ -236,7 +237,7 @@ class Junctions:
         return at
 
     def _readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        return self._call_open("readdir", self._show_items, ino, fh, cookie, plus=plus)
+        return self._call_on_directory("readdir", self._show_items, ino, fh, cookie, plus=plus)
 
     def _releasedir(self, ino: int, fh: int) -> None:
         _, client, ino = self._directories.pop(fh, (self.volumes.top, self._top, ino))
@@ -268,7 +269,7 @@ class Junctions:
                 return self._show_attr(volume, attr)
             self.volumes.set_junction(attr.ino, junction := Junction(self._show_attr(volume, attr), volume))
         self._start_routing()
-        if (shown := junction.shown) is not None and shown.root_attr is not None:
+        if (shown := junction.bound) is not None and shown.root_attr is not None:
             return as_junction(shown.root_attr)
         return junction.attr if self.volumes.kernel is None else as_junction(junction.attr, permissions=0)
 
@@ -325,18 +326,22 @@ class Junctions:
         return self._call("fsync", _unchanged, ino, fh, datasync)
 
     def fsyncdir(self, ino: int, fh: int) -> Any:
-        return self._call_open("fsyncdir", _unchanged, ino, fh)
+        return self._call_on_directory("fsyncdir", _unchanged, ino, fh)
 
     async def syncfs(self) -> None:
         """Of all volumes, even if one fails."""
         if not self._is_routing:
             await result_of(self._top.operations.syncfs())
             return
-        await self.volumes.settled()
         syncing = [result_of(client.operations.syncfs()) for client in self._clients()]
-        for outcome in await asyncio.gather(*syncing, return_exceptions=True):
+        for outcome in await asyncio.gather(
+            *syncing, *map(self._sync_inherited, self.volumes.log.unsaved()), self.volumes.closed(), return_exceptions=True
+        ):
             if isinstance(outcome, BaseException):
                 raise outcome
+
+    async def _sync_inherited(self, name: str) -> None:
+        await result_of((await self.volumes.client_of(self.volumes.named(name))).operations.syncfs())
 
 
 def _kept(arguments: Sequence[Any]) -> list[Any]:

@@ -69,7 +69,7 @@ class Junction:
     complaint: str = ""  # the last one that was logged
 
     @property
-    def shown(self) -> Volume | None:
+    def bound(self) -> Volume | None:
         """Its volume, if the client shows that here."""
         return self.volume if self.volume is not None and self.volume.junction is self else None
 
@@ -109,8 +109,15 @@ class TreeLog:
         """For a volume that is about to be opened."""
         return VolumeLog()
 
-    def opened(self, name: str) -> None:
-        """The volume serves, and reaches the kernel."""
+    def begin_serving(self, name: str) -> None:
+        """The volume is open, and reaches the kernel."""
+
+    def unsaved(self) -> list[str]:
+        """The volumes that are not open, and have unsaved or lost changes of an earlier process."""
+        return []
+
+    def released(self, volume: Volume, ino: int, fh: int) -> None:
+        """The kernel has closed a file of a volume that is not open."""
 
     def junction(self, ino: int, junction: Junction | None) -> None:
         """A junction is new, or shows another volume. None: it is gone."""
@@ -131,7 +138,7 @@ class AttachedVolumes:
         self.has_lost = False  # written data of an attached volume
         self._start = start
         self._by_name = {self.top.name: self.top}
-        self._tree_log = log
+        self.log = log
         self._watching: asyncio.Task[None] | None = None
         log.restore(self)
 
@@ -145,7 +152,7 @@ class AttachedVolumes:
             del self.junctions[ino]
         else:
             self.junctions[ino] = junction
-        self._tree_log.junction(ino, junction)
+        self.log.junction(ino, junction)
 
     def named(self, name: str) -> Volume:
         return self._by_name.setdefault(name, Volume(name))
@@ -156,7 +163,7 @@ class AttachedVolumes:
         if junction is None:
             home = self.homes.of(ino)
             return None if home.client is None else (home, home.client, ino)
-        volume = junction.shown
+        volume = junction.bound
         if volume is None or volume.client is None or volume.client.has_ended:
             return None
         return volume, volume.client, volume.root
@@ -168,7 +175,7 @@ class AttachedVolumes:
             try:
                 if junction is None:
                     await self.client_of(self.homes.of(ino))
-                elif (shown := junction.shown) is None:
+                elif (shown := junction.bound) is None:
                     await self._bind(junction)
                 else:
                     await self.client_of(shown)
@@ -203,7 +210,7 @@ class AttachedVolumes:
         if volume.junction is other:  # otherwise another call was faster
             volume.junction, volume.root_attr, junction.volume = junction, None, volume
             for changed in filter(None, (other, junction)):
-                self._tree_log.junction(changed.attr.ino, self.junctions.get(changed.attr.ino))
+                self.log.junction(changed.attr.ino, self.junctions.get(changed.attr.ino))
 
     async def _is_shown(self, volume: Volume) -> bool:
         """Whether all junctions on the way to a volume still exist."""
@@ -243,7 +250,7 @@ class AttachedVolumes:
         volume.root, volume.opening, volume.used_s = client.files.root, None, time.monotonic()
         if self.kernel is not None:
             client.operations.attach_kernel(VolumeKernel(self, self.kernel, volume))
-        self._tree_log.opened(volume.name)
+        self.log.begin_serving(volume.name)
         self._close_idle()
         self._watching = self._watching or asyncio.create_task(self._watch())
         return None
@@ -290,15 +297,17 @@ class AttachedVolumes:
 
     async def close(self) -> None:
         """Store the data of the attached volumes, and end their sessions."""
+        resumed = await asyncio.gather(*(self.client_of(self.named(one)) for one in self.log.unsaved()), return_exceptions=True)
+        self.has_lost |= any(isinstance(one, BaseException) for one in resumed)
         await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
         for volume in list(self.open):
             self._close(volume)
-        await self.settled()
+        await self.closed()
 
-    async def settled(self) -> None:
-        """Wait for the volumes that are being opened or closed. After a takeover, either may have unsaved changes."""
-        if tasks := [task for one in self._by_name.values() for task in (one.opening, one.closing) if task is not None]:
-            await asyncio.wait(tasks)
+    async def closed(self) -> None:
+        """Wait for the volumes that are being closed."""
+        if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
+            await asyncio.wait(closing)
 
 
 def _errno_of(error: ClientError) -> int:

@@ -165,7 +165,7 @@ class MetaClient:
         self, volume: str, others: Iterable[Address], connect: Callable[..., Awaitable[MetaClient]]
     ) -> MetaClient:
         """Attach to another volume of the cluster, with the same options. `others`: nodes of other Raft groups, in case this
-        one is down. `connect`: takes the place of the method. Raises ClientError."""
+        one is down. `connect` is called like `MetaClient.connect`. Raises ClientError."""
         dialer = self.dialer
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
         node = dialer.placement.wish

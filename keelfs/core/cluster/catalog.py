@@ -213,11 +213,14 @@ def is_outdated(txn: ReadTxn, volume: int) -> bool:
 def may_create(txn: ReadTxn, name: str) -> bool:
     """Whether the name is free for a new volume of this group, as far as the catalog knows (invariant G2)."""
     own, listed = own_group(txn), place(txn, name)
-    return own == FIRST if listed is None else own != FIRST and (listed.group, listed.moves) == (own, 0)
+    if own == FIRST:
+        return listed is None
+    return listed is not None and (listed.group, listed.moves) == (own, 0)
 
 
 def _replaces(new: Place, old: Place) -> bool:
-    """A group that claims its own place for another volume has lost the listed one in a restore."""
+    """A claim succeeds if it is repeated, or has the higher rank. So does that of the listed group for another volume: it has
+    lost the listed one in a restore."""
     return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
 
 

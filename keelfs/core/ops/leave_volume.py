@@ -33,7 +33,7 @@ class Leave(enum.IntEnum):
     FINISH = 6
     ABORT = 7
     DISCARDED = 8
-    OUTDATED = 9  # from the owner, `group`: remove the copy that a restore has brought back. `attempt`: its created_ns
+    OUTDATED = 9  # from the owner, `group`: remove the copy that a restore has brought back
 
 
 def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
@@ -95,9 +95,9 @@ def _outdated(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
     """Log the commit that the restore has lost, if the catalog agrees with the owner."""
     volume = load_volume(txn, op.volume)
     listed = catalog.place(txn, volume.name)
-    is_same = listed is not None and listed.group == op.group and listed.created_ns == volume.created_ns == op.attempt
+    is_same = listed is not None and listed.group == op.group and listed.created_ns == volume.created_ns == op.created_ns
     if not is_same or not catalog.is_outdated(txn, op.volume):
-        raise FsError(errno.ESTALE, "it has no outdated copy of the volume")
+        raise FsError(errno.EBUSY, "its catalog does not show its copy as outdated; try again in a minute")
     committed = _commit(txn, ctx, replace(op, attempt=move.attempt), move)
     return replace(committed, phase=Phase.LEAVING, group=op.group)
 

@@ -89,7 +89,9 @@ def _begin(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if move.phase in (Phase.HANDED_OVER, Phase.LEAVING):
         raise FsError(errno.EAGAIN, "it is still removing the volume after the last move")
     if not move.is_away:
-        raise FsError(errno.EEXIST, "it has an outdated copy from a restore; repeat the command with --force to replace that")
+        raise FsError(
+            errno.EEXIST, "it has an outdated copy from a restore; --replace-copy removes that, with any changes in it"
+        )
     if ticket < move.ticket:
         raise FsError(errno.ESTALE, "it has seen a later attempt to move the volume")
     if ticket == move.ticket and move.phase is Phase.ARRIVING:
