@@ -88,7 +88,9 @@ def _check_cluster(target: str, admin_at: str, only: int | None, resume: Path | 
         if len(groups) == 1:
             return _check_group(client, target, resume, options)
         if options.volume:
-            return _check_group(client.of_volume(options.volume), target, resume, options)
+            found = _check_group(client.of_volume(options.volume), target, resume, options)
+            found.remarks.append("only the volume's Raft group was checked; without a volume, fsck checks all groups")
+            return found
         before = {one.name: one.moves for one in client.volumes()}
         found, *others = [
             _check_group(group, target, resume and resume / f"group-{number}", options) for number, group in groups.items()
