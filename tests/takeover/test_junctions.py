@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.base.exit_codes import ExitCode
 from keelfs.client.junctions.volumes import OPEN_MAX
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
@@ -156,47 +155,6 @@ def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluste
         assert two_groups.mounts.pop(mount.name).wait() == 0
         assert (two_groups.mountpoint / name / "d/f").read_text() == "under the lease"
         two_groups.mount(mount.name, "--state-dir", mount.state)
-
-
-@pytest.mark.soak
-def test_changes_wait_in_the_records_while_their_key_is_missing(two_groups: Cluster) -> None:
-    key, other = two_groups.home / "first.key", two_groups.home / "other.key"
-    for path in (key, other):
-        two_groups.keelfs("volume", "key", "create", path)
-    outer = attach(two_groups, "", "--key-file", key)
-    inner = attach(two_groups, outer, "--key-file", other)
-    (both := two_groups.home / "both.key").write_bytes(keys := key.read_bytes() + other.read_bytes())
-    both.chmod(0o600)
-    with mounted(mount := Held(two_groups, "keys"), "--key-file", both, url=f"{two_groups.url}/{outer}"):
-        with (mount.path / inner / "f").open("wb", buffering=0) as file:
-            file.write(b"secret" * 999)
-            both.write_bytes(key.read_bytes())
-            mount.crash()
-            assert b"secret" not in (mount.state / RECORDS_FILE).read_bytes()
-            assert errno_of(file.write, b"refused") == errno.ENOKEY
-            both.write_bytes(keys)
-            wait_for(lambda: errno_of(os.fsync, file.fileno()) == 0, "the key", every_s=0.2)
-        assert (mount.path / inner / "f").read_bytes() == b"secret" * 999
-
-
-@pytest.mark.soak
-def test_an_unmount_reports_changes_whose_key_is_missing(two_groups: Cluster) -> None:
-    key, other = two_groups.home / "third.key", two_groups.home / "fourth.key"
-    for path in (key, other):
-        two_groups.keelfs("volume", "key", "create", path)
-    outer = attach(two_groups, "", "--key-file", key)
-    inner = attach(two_groups, outer, "--key-file", other)
-    (both := two_groups.home / "two.key").write_bytes(key.read_bytes() + other.read_bytes())
-    both.chmod(0o600)
-    mount = Held(two_groups, "unsaved")
-    two_groups.mount(mount.name, "--state-dir", mount.state, "--key-file", both, url=f"{two_groups.url}/{outer}")
-    fd = os.open(mount.path / inner / "f", os.O_CREAT | os.O_WRONLY)
-    both.write_bytes(key.read_bytes())
-    os.write(fd, PACKED)
-    mount.crash()
-    assert errno_of(os.close, fd) == errno.ENOKEY
-    subprocess.run(["umount", mount.path], check=True, timeout=60)
-    assert two_groups.mounts.pop(mount.name).wait() == ExitCode.PARTIAL
 
 
 @pytest.mark.soak

@@ -305,7 +305,7 @@ class Junctions:
         self._top.operations.attach_kernel(VolumeKernel(self.volumes, cache, self.volumes.top))
 
     def is_cut_off(self) -> bool:
-        return any(client.operations.is_cut_off() for client in self._clients())
+        return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self._clients())
 
     def looks_again(self, pid: int) -> None:
         for client in self._clients():

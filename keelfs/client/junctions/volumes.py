@@ -146,6 +146,11 @@ class AttachedVolumes:
     def has_met_junctions(self) -> bool:
         return bool(self.junctions) or len(self._by_name) > 1
 
+    @property
+    def is_opening(self) -> bool:
+        """Whether calls wait for a volume. After a takeover, they do so for as long as it is away."""
+        return any(one.opening is not None and not one.opening.done() for one in self._by_name.values())
+
     def set_junction(self, ino: int, junction: Junction | None) -> None:
         """None: the directory is no junction any more."""
         if junction is None:
