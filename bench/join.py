@@ -191,7 +191,7 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
     load, began_s = Load(client, options.rate * 1e6), time.monotonic()
     writers = [asyncio.create_task(load.write(number)) for number in range(WRITERS)]
     row = await asyncio.to_thread(_replace, stack, third, home, leader, options.timeout)
-    rate, files = load.logged / (time.monotonic() - began_s) / 1e6, leader.status(brief=True).inodes - 1
+    rate, files = load.logged / (time.monotonic() - began_s) / 1e6, leader.status().inodes - 1
     for writer in writers:
         if writer.done():
             raise BenchError(f"a write failed: {writer.exception()}")

@@ -108,7 +108,11 @@ async def test_syncfs_fails_while_its_changes_wait_in_the_records(tmp_path: Path
     with contextlib.closing(records.slots):
         records.add("v").writes.file(7).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
         top = MagicMock(**{"operations.syncfs": AsyncMock()})
-        junctions = Junctions(top, AsyncMock(side_effect=FsError(errno.ENOKEY, "no key")), RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True))
+        junctions = Junctions(
+            top,
+            AsyncMock(side_effect=FsError(errno.ENOKEY, "no key")),
+            RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True),
+        )
         junctions.recall(7, "v")
         with pytest.raises(FsError, match="no key"):
             await junctions.syncfs()
