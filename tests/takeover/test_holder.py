@@ -97,7 +97,7 @@ def test_upgrade_and_a_release_that_does_not_start(cluster: Cluster, monkeypatch
         with mounted(mount), unsaved(mount):
             first = mount.holder
             # It starts, takes the mount, resumes the session, and fails only then.
-            broken = "import keelfs.fuseclient.takeover.worker as worker\nworker.recover = None\n"
+            broken = "import keelfs.fuseclient.takeover.volume as volume\nvolume.recover = None\n"
             (installed / "sitecustomize.py").write_text(broken)
             refused = cluster.keelfs("client", "upgrade", mount.path, check=False)
             assert "the old one still serves" in refused.stderr
